@@ -229,7 +229,9 @@ def _open_ledger(source: Source) -> None:
         is_rebatched = method.ledger.is_resized and differ_in_batches_only(
             arguments_of(mine), arguments_of(job_plan)
         )
-        if not (
+        if job_plan.is_stored and job_plan.same_order(mine):
+            log_changes(arguments_of(job_plan), arguments_of(mine))
+        elif not (
             is_rebatched or _is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)
         ):
             check_plan(mine, job_plan)

@@ -398,7 +398,11 @@ class SharedOuter:
 
     def restoring(self, values: dict[str, Any]) -> Targets:
         """Validates a checkpoint's values, and returns the tensors to read it into."""
+        from atoll.checkpoint.read import SomeTargets
+
         self._adopt_defaults(values)
+        resumed = self._resumed(values)
+        values = resumed.values
         # Older checkpoints use the wrappers' names, and each process wrote undivided parameters.
         names, former = self.layout.names_undivided, self.attached.former_label
         is_wrapped = self.state.has_parameters(values, [*map(former, names)])
@@ -419,11 +423,7 @@ class SharedOuter:
         self.attached.check_values(values)
         self._parse_position(values)
         self.state.end_receive()  # discards anything fetched earlier
-        groups = self._groups(self._receive_buffers())
-        for kind in set(self._kinds) - set(resumed.kinds):
-            for tensor in groups.pop(kind).values():
-                tensor.zero_()
-        targets: Targets = groups
+        targets: Targets = self._groups_to_read(resumed.kinds)
         undivided = self.layout.undivided
         self._undivided = {group: undivided() for group in targets} if is_undivided else None
         targets = self._undivided or targets
@@ -438,11 +438,11 @@ class SharedOuter:
         """Reads a checkpoint of another layout, and returns the values to pass to `restored`."""
         values = self.state.with_own_parameters(parts[0].manifest.values)
         self._adopt_defaults(values)
-        self.state.check_identity(values)
+        resumed = self._resumed(values)
         self.attached.check_values({"frozen": relayout.comparable_frozen(parts, self._model)})
-        self._parse_position(values)
+        self._parse_position(resumed.values)
         self.state.end_receive()
-        targets = self._groups(self._receive_buffers())
+        targets = self._groups_to_read(resumed.kinds)
         relayout.fill_groups(targets, parts, self.layout, self.attached.wrapped)
         self._undivided = self._restored = None
         if self.kept_sync is not None and _KEPT in values:
@@ -511,6 +511,14 @@ class SharedOuter:
             self.kept_sync.mark_loaded()
 
     # --- internals --------------------------------------------------------------------------------
+
+    def _groups_to_read(self, kinds: Sequence[str]) -> dict[str, dict[str, torch.Tensor]]:
+        """Returns the receive buffers' tensors of these kinds, and zeroes the others."""
+        groups = self._groups(self._receive_buffers())
+        for kind in set(self._kinds) - set(kinds):
+            for tensor in groups.pop(kind).values():
+                tensor.zero_()
+        return groups
 
     def _resumed(self, values: Mapping[str, Any]) -> resuming.Resumed:
         script = resuming.Script(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
-from atoll.data.batches import ADVICE, differ_in_batches_only, differences
+from atoll.data.batches import ADVICE, differ_in_batches_only, differences, log_changes
 from atoll.data.shards import ledger as ledgers
 from atoll.data.shards.reader import StreamReader
 from atoll.data.tokens import tokens_of
@@ -120,6 +120,12 @@ def open_stream(source: StreamSource) -> None:
     if method.ledger.plan is not None:
         raise errors.MisuseError("this job's data have a length; it cannot go on with a stream")
     job_plans = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
+    if len(mine) == len(job_plans) and all(map(_may_replace, mine, job_plans)):
+        for own, stored in zip(mine, job_plans, strict=True):
+            log_changes(arguments_of(stored), arguments_of(own))
+        method.open_stream(mine)
+        method.open_stream(source.compare(mine, job_plans) or mine)
+        return
     if _fit(mine, job_plans):
         method.open_stream(job_plans)  # Another shard group of this process may not have them yet.
         return

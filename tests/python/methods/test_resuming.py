@@ -1,0 +1,122 @@
+"""A job resumes from its checkpoint with what its script has changed."""
+
+import math
+
+import pytest
+import torch
+from churn import Job, Model, Numbers, method, run_job
+
+import atoll
+from atoll.errors import MismatchError
+
+pytestmark = pytest.mark.processes
+
+SAMPLES = 1200
+
+
+def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
+    stages = [
+        (method("DiLoCo"), 4),
+        (method("DiLoCo", outer_lr=0.3, sync_every=4, codec="int8", error_feedback="ef21"), 8),
+        (method("StreamingDiLoCo", fragments=3, delay_steps=2), 2),
+        (method("DiLoCo", overlap="delayed"), 4),
+        (method("SparseLoCo"), 4),
+        (method("DiLoCo", quorum=2), 16),
+    ]
+    options = {"settings": {"checkpoint_url": str(tmp_path)}, "samples": SAMPLES, "epochs": 1}
+    total, ended, momenta = 0, dict(Model().named_parameters()), []
+    for number, (make, batch_size) in enumerate(stages, 1):
+
+        def checked(*arguments, make=make, ended=ended):
+            outer = make(*arguments)
+            torch.testing.assert_close(outer.named_outer_parameters(), ended, rtol=0, atol=0)
+            momenta.append(
+                bool(outer.state.current[0].tensors.get("momentum", torch.zeros(1)).any())
+            )
+            return outer
+
+        rounds = 2 * number if number < len(stages) else None
+        job = run_job(checked, rounds=rounds, founders=2, batch_size=batch_size, **options)
+        assert not job.unequal()
+        total += sum(sum(island.sums) for island in job.islands)
+        ended = job.islands[0].method.named_outer_parameters()
+        assert number != 2 or len(job.islands[0].sums) == 2 * 4
+    assert total == sum(range(SAMPLES))
+    assert momenta[::2] == [False, True, True, True, False, False]
+    for text in ("outer_lr=0.3", "outer_lr=0.7", "dropped the outer momentum", "size=8 (was 4)"):
+        assert text in caplog.text
+
+
+@pytest.mark.parametrize("odd", "ab")
+@pytest.mark.parametrize("what", ["codec", "batch_size"])
+def test_islands_that_resume_with_different_values_do_not_train_together(tmp_path, what, odd):
+    options = {"founders": 2, "settings": {"checkpoint_url": str(tmp_path)}}
+    run_job(method("DiLoCo"), rounds=1, **options)
+
+    def make(session, *arguments):
+        if session.island == odd and what == "batch_size":
+            batches = session.batches
+            session.batches = lambda data, **more: batches(data, **more | {"batch_size": 8})
+        codec = "int8" if session.island == odd and what == "codec" else None
+        return method("DiLoCo", codec=codec)(session, *arguments)
+
+    with Job(make, rounds=3, **options) as job, pytest.raises(MismatchError, match=f"{what} = "):
+        job.wait()
+
+
+def train(url, rounds, *, lr=0.1, decay=0.0, length=20, asks=None, kind="DiLoCo", **options):
+    """Trains alone. Returns the method, and the rate of its first step."""
+    with atoll.join({"metrics_port": -1, "checkpoint_url": str(url)}) as session:
+        model = torch.nn.Linear(1, 1)
+        inner = torch.optim.AdamW(model.parameters(), lr=lr, weight_decay=decay)
+        keep = {"rate": torch.optim.lr_scheduler.CosineAnnealingLR(inner, length)} if length else {}
+        outer = getattr(atoll, kind)(session, model, inner, sync_every=5, keep=keep, **options)
+        first = inner.param_groups[0]["lr"]
+        outer.change(**asks or {})
+        for batch in session.batches(Numbers(), batch_size=1, rounds=rounds):
+            model(batch).sum().backward()
+            for one in (inner, *keep.values(), outer):
+                one.step()
+    return outer, first
+
+
+def test_a_finished_run_goes_on_with_a_longer_schedule_and_its_moments(tmp_path, caplog):
+    train(tmp_path, 4)
+    outer, rate = train(tmp_path, 5, lr=0.05, decay=0.2, length=60)
+    assert rate == pytest.approx(0.05 * (1 + math.cos(math.pi * 20 / 60)) / 2)
+    assert outer.inner.param_groups[0]["weight_decay"] == 0.2
+    assert {int(state["step"]) for state in outer.inner.state.values()} == {25}
+    assert "was inner.lr=0.1, inner.weight_decay=0.0, schedule.T_max=20" in caplog.text
+
+
+def test_a_new_rate_holds_without_a_schedule(tmp_path):
+    train(tmp_path, 1, length=0)
+    assert train(tmp_path, 2, lr=0.01, length=0)[1] == 0.01
+
+
+def test_the_later_of_an_order_and_an_edit_wins(tmp_path, caplog):
+    train(tmp_path, 2, asks={"outer_lr": 0.2, "lr_scale": 0.5})
+    assert train(tmp_path, 3)[0].settings["outer_lr"] == 0.2
+    assert "outer_lr=0.2 was set during the run" in caplog.text
+    settings = train(tmp_path, 4, outer_lr=0.4)[0].settings
+    assert (settings["outer_lr"], settings["lr_scale"]) == (0.4, 0.5)
+
+
+def test_noloco_cannot_take_over_the_place_in_the_data(tmp_path):
+    train(tmp_path, 1)
+    with pytest.raises(MismatchError, match="of DiLoCo and the script uses NoLoCo"):
+        train(tmp_path, 2, kind="NoLoCo")
+
+
+def test_a_stream_resumes_with_other_batches_and_overlap(tmp_path):
+    seen = []
+    for size, rounds, delay in ((2, 3, 1), (5, 5, None), (3, None, 1)):
+        with atoll.join({"metrics_port": -1, "checkpoint_url": str(tmp_path)}) as session:
+            model = Model()
+            inner = torch.optim.SGD(model.parameters(), lr=0.1)
+            outer = atoll.DiLoCo(session, model, inner, sync_every=size, delay_steps=delay)
+            data = atoll.Shards(lambda shard: range(30 * shard, 30 * shard + 30), 4)
+            for batch in session.batches(data, batch_size=size, rounds=rounds, epochs=1):
+                seen += batch.tolist()
+                outer.step()
+    assert sorted(seen) == list(range(120))
