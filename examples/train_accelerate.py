@@ -12,9 +12,9 @@ import hashlib
 import torch
 from accelerate import Accelerator
 from accelerate.utils import set_seed
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
-import atoll
+from atoll.trainers.accelerate import on_island
 
 
 def digest_of(model: torch.nn.Module) -> str:
@@ -36,20 +36,19 @@ def main() -> None:
     dataset = TensorDataset(x, torch.sin(x[:, :1]) * x[:, 1:])  # y = sin(x1) * x2
     model = torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
     inner = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    model, inner = accelerator.prepare(model, inner)
+    model, inner, loader = accelerator.prepare(model, inner, DataLoader(dataset, 16, shuffle=True))
 
-    with atoll.join() as session:
-        bare = accelerator.unwrap_model(model)  # keeps plain parameter names in checkpoints
-        outer = atoll.DiLoCo(session, bare, inner, sync_every=args.sync_every)
-        for batch in session.batches(dataset, batch_size=16, rounds=args.rounds):
-            inputs, labels = (tensor.to(accelerator.device) for tensor in batch)
-            with accelerator.accumulate(model):
-                loss = torch.nn.functional.mse_loss(model(inputs), labels)
-                accelerator.backward(loss)
-                inner.step()
-                inner.zero_grad()
-            outer.step(loss)
-        print(f"after round {outer.round} the parameters are {digest_of(model)}", flush=True)
+    every = max(1, args.sync_every // args.accumulate)
+    loader = on_island(
+        accelerator, model, inner, loader, steps=args.rounds * every, sync_every=every
+    )
+    for inputs, labels in loader:
+        with accelerator.accumulate(model):
+            accelerator.backward(torch.nn.functional.mse_loss(model(inputs), labels))
+            inner.step()
+            inner.zero_grad()
+    rounds = loader.rounds.method.round
+    print(f"after round {rounds} the parameters are {digest_of(model)}", flush=True)
 
 
 if __name__ == "__main__":

@@ -100,7 +100,7 @@ def main() -> None:
     init_logger()
     with tempfile.TemporaryDirectory() as folder:
         config = configured(args.steps, args.accumulate, folder)
-        trainer = on_island(Trainer, sync_every=args.sync_every)(config)
+        trainer = on_island(Trainer, private=True, sync_every=args.sync_every)(config)
         try:
             trainer.train()
         finally:

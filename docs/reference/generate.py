@@ -43,7 +43,13 @@ PAGES = {
     ),
     "data": Page(
         "Data",
-        ("atoll.TokenFiles", "atoll.Mixture", "atoll.Shards", "atoll.ShardMixture"),
+        (
+            "atoll.TokenFiles",
+            "atoll.Mixture",
+            "atoll.Shards",
+            "atoll.ShardMixture",
+            "atoll.Private",
+        ),
         "[data.md](../data.md)",
     ),
     "methods": Page(
@@ -84,6 +90,8 @@ PAGES = {
         (
             "atoll.trainers.huggingface",
             "atoll.trainers.lightning",
+            "atoll.trainers.accelerate.on_island",
+            "atoll.trainers.accelerate.IslandLoader",
             "atoll.trainers.torchtitan.on_island",
         ),
         "[trainers.md](../trainers.md)",

@@ -184,12 +184,16 @@ class AtollCallback(Callback):
 
     def _epoch_batches(self) -> Iterator[Any]:
         trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
+        first_step = self._steps
         if rounds.epoch <= trainer.current_epoch:
             yield from rounds.batches()
         self._is_between_steps = loop.batch_progress.is_last_batch = True
         self._show_progress()
         loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-        is_due = isinstance(trainer.val_check_interval, float) or self._validated_at < 0
+        # With more islands an epoch may be shorter than an interval that is given in batches.
+        is_due = bool(trainer.check_val_every_n_epoch) and self._validated_at <= first_step
+        is_due &= isinstance(trainer.val_check_interval, int)
+        is_due |= isinstance(trainer.val_check_interval, float)
         if is_due and loop._should_check_val_epoch() and self._validated_at != self._steps:
             trainer.validating = True
             loop.val_loop.run()

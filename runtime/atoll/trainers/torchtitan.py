@@ -95,7 +95,7 @@ class _Run:
         self._step_name = "step" if engine is trainer else "num_completed_steps"
         self._config = getattr(trainer, "job_config", None) or trainer.config
         self._checkpointer: Any = getattr(engine, "checkpointer", None)
-        if not hasattr(self._checkpointer, "states"):  # It is disabled.
+        if not all(hasattr(self._checkpointer, name) for name in ("states", "_should_save")):
             self._checkpointer = None
         dimensions = getattr(engine, "parallel_dims", None) or engine.parallelism_context
         mesh = dimensions.get_optional_mesh("loss")

@@ -1,9 +1,12 @@
-"""The example with transformers' own Trainer, as a user runs it: two islands, and one that dies."""
+"""transformers' own Trainer: the example as a user runs it, and one island beside a plain run."""
 
 import re
 
 import pytest
+import torch
 from trainer_job import EXAMPLES, load, needs
+
+import atoll
 
 SCRIPT = EXAMPLES / "train_hf.py"
 
@@ -11,21 +14,16 @@ pytestmark = needs("transformers", "accelerate")
 
 
 def test_two_islands_end_with_equal_parameters(start):
-    """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
+    """43 steps are 10 rounds of 4 and one of 3."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
-    losses = job.check_equal_ends(rounds=10)
+    losses = job.check_equal_ends(rounds=11)
     assert 3 < losses[0] < 5  # log 64 = 4.2 per step, regardless of accumulation
     assert losses[-1] < losses[0]
-    # Each island shuffles differently, so their gradients differ.
+    # The islands have different samples, so their gradients differ.
     texts = [(job.folder / f"island-{number}.log").read_text() for number in range(2)]
     grads = [re.findall(r"'grad_norm': '([\d.e-]+)'", text) for text in texts]
     assert grads[0] != grads[1]
     assert len(grads[0]) == len(grads[1]) == 10
-
-
-def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
-    job = start(SCRIPT, "--steps", "120", "--sync-every", "4", options="--max-restarts 0")
-    job.check_survives_a_kill(rounds=30)
 
 
 def test_a_checkpoint_is_exported_and_loaded(start, tmp_path, capsys):
@@ -90,3 +88,73 @@ def test_the_best_model_stays(tmp_path):
     trainer.train()
     assert trainer.state.best_global_step < 12
     assert trainer.evaluate()["eval_loss"] == pytest.approx(trainer.state.best_metric)
+
+
+def trained(folder, *callbacks, resume=None, **arguments):
+    from trainer_island import make_model, rows_of
+    from transformers import Trainer, TrainingArguments
+
+    usual = {"per_device_train_batch_size": 4, "learning_rate": 0.01, "logging_steps": 1}
+    args = TrainingArguments(folder, report_to="none", use_cpu=True, **usual | arguments)
+    data = {"train_dataset": rows_of(range(40)), "eval_dataset": rows_of(range(4))}
+    trainer = Trainer(make_model(), args, callbacks=list(callbacks), **data)
+    trainer.train(resume and str(folder / resume))
+    return trainer
+
+
+def callback_of(*method, **options):
+    from atoll.trainers.huggingface import AtollCallback
+
+    return AtollCallback(*method, **options)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"num_train_epochs": 2, "eval_strategy": "epoch", "gradient_accumulation_steps": 2},
+        {"num_train_epochs": 1.5, "eval_strategy": "steps", "eval_steps": 6, "warmup_steps": 3},
+        {"max_steps": 13, "eval_strategy": "epoch", "lr_scheduler_type": "cosine"},
+    ],
+)
+def test_one_island_logs_what_the_plain_trainer_logs(tmp_path, arguments):
+    names, logs = ("step", "epoch", "loss", "learning_rate", "eval_loss", "train_loss"), []
+    for callbacks in ([], [callback_of(atoll.LocalSGD, sync_every=4)]):
+        trainer = trained(tmp_path, *callbacks, train_sampling_strategy="sequential", **arguments)
+        logs.append([log.get(name, 0) for log in trainer.state.log_history for name in names])
+    assert logs[1] == pytest.approx(logs[0], rel=1e-4)
+
+
+def test_the_trainers_checkpoint_resumes_to_the_same_bits(tmp_path):
+    first, second = (
+        trained(tmp_path, callback_of(sync_every=4), resume=resume, save_steps=7).model
+        for resume in (None, "checkpoint-14")
+    )
+    assert all(map(torch.equal, first.parameters(), second.parameters()))
+
+
+def test_atolls_newer_checkpoint_wins_over_the_trainers(tmp_path):
+    callback = callback_of(sync_every=4, settings={"checkpoint_url": str(tmp_path / "run")})
+    trained(tmp_path, callback, max_steps=13, save_steps=5)
+    trainer = trained(tmp_path, callback, resume="checkpoint-5", max_steps=20, save_steps=5)
+    assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (20, 7)
+
+
+def test_a_checkpoint_without_atolls_files_is_trained_to_its_planned_end(tmp_path):
+    trained(tmp_path, save_steps=17)
+    trainer = trained(tmp_path, callback := callback_of(), resume="checkpoint-17")
+    assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (30, 13)
+
+
+def test_early_stopping_judges_and_keeps_the_jobs_model(tmp_path):
+    from transformers import EarlyStoppingCallback
+
+    judged = {"metric_for_best_model": "loss", "greater_is_better": True, "eval_strategy": "steps"}
+    callbacks = EarlyStoppingCallback(2), callback_of(sync_every=100)
+    trainer = trained(tmp_path, *callbacks, eval_steps=3, **judged)
+    last = trainer.state.log_history[-2]
+    assert (last["step"], last["eval_loss"]) == (9, trainer.evaluate()["eval_loss"])
+
+
+def test_a_feature_that_cannot_work_is_refused_at_the_start(tmp_path):
+    with pytest.raises(atoll.errors.MisuseError, match="auto_find_batch_size"):
+        trained(tmp_path, callback_of(), auto_find_batch_size=True)

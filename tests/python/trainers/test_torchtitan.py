@@ -19,9 +19,9 @@ pytestmark = [
 
 
 def test_two_islands_end_with_equal_parameters(start):
-    """43 steps are 10 rounds of 4, and the trainer stops at the end of the last one."""
+    """43 steps are 10 rounds of 4 and one of 3."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
-    losses = job.check_equal_ends(rounds=10)
+    losses = job.check_equal_ends(rounds=11)
     assert 3 < losses[0] < 5  # log 64 = 4.2 per step, regardless of accumulation
     assert losses[-1] < losses[0]
 
@@ -36,5 +36,5 @@ def test_islands_of_two_processes_which_fsdp_joins(start):
     job = start(
         SCRIPT, "--steps", "43", "--sync-every", "4", options="--nproc-per-node 2 --min-islands 2"
     )
-    losses = job.check_equal_ends(rounds=10, shard=".0")
+    losses = job.check_equal_ends(rounds=11, shard=".0")
     assert 3 < losses[0] < 5

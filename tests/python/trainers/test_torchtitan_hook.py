@@ -67,8 +67,8 @@ def test_it_steps_an_outer_method_and_ends_with_the_last_round():
     step = trainer.rounds.step
     trainer.rounds.step = lambda loss: losses.append(float(loss)) or step(loss)
     trainer.train()
-    assert trainer.step == 8
-    assert trainer.rounds.method.round == 2
+    assert trainer.step == 11
+    assert trainer.rounds.method.round == 3
     assert losses[0] == 32.0  # the sum of two parts of 64 / 4
     shared = trainer.rounds.method.named_outer_parameters()["weight"]
     assert torch.equal(trainer.model_parts[0].weight, shared)
@@ -107,5 +107,17 @@ def test_unsupported_settings_are_refused():
     trainer.model_parts *= 2
     with pytest.raises(MisuseError, match="2 parts and 1 optimizers"):
         trainer.train()
-    with pytest.raises(MisuseError, match="less than a round"):
-        on_island(Trainer, sync_every=4)(config_of(3)).train()
+
+
+def test_a_resumed_trainer_ends_at_its_last_step():
+    trainer = on_island(Trainer, sync_every=10)(config_of(100))
+    trainer.step = 30
+    trainer.train()
+    assert trainer.rates == pytest.approx([0.5 / (1 + step) for step in range(30, 100)])
+
+
+def test_a_config_that_builds_its_trainer_builds_the_island():
+    class Configured(Trainer):
+        Config = SimpleNamespace(_owner=None)
+
+    assert on_island(Configured) is Configured.Config._owner

@@ -11,23 +11,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+import forked
 import launched
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 PATIENCE_S = 120.0
+LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama", "lightning")
+IMPORTED = None if torch.cuda.is_available() else (*forked.TRAINING, *LIBRARIES)
+"""Importing the libraries may start CUDA, which a fork cannot use."""
 
 
 def needs(*libraries: str) -> list[pytest.MarkDecorator]:
-    """Returns the marks for tests that need these libraries and `make test-trainers`."""
+    """Returns the marks for tests that need these libraries."""
     missing = [name for name in libraries if importlib.util.find_spec(name) is None]
-    asked = "TRAINER_TESTS" in os.environ
-    if missing:
-        why = f"{', '.join(missing)} is not installed; make test-trainers installs it"
-    else:
-        why = "tests of trainers run with: make test-trainers"
+    why = f"{', '.join(missing)} is not installed; make install installs it"
     return [
-        pytest.mark.skipif(bool(missing) or not asked, reason=why),
+        pytest.mark.skipif(bool(missing), reason=why),
         pytest.mark.processes,
         pytest.mark.training,
         pytest.mark.timeout(2 * PATIENCE_S),
@@ -53,7 +54,7 @@ class Job(launched.Job):
         """`options` go to `atoll run`, and `settings` are ATOLL_* environment variables."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
         words = ("--standalone", "--islands=2", *options.split(), script, *arguments)
-        super().__init__(folder, *words, env=env | settings, imported=None)
+        super().__init__(folder, *words, env=env | settings, imported=IMPORTED)
 
     def until(self, happened: Callable[[], Any], patience_s: float = PATIENCE_S) -> Any:
         return super().until(happened, patience_s)

@@ -1,0 +1,163 @@
+"""What the plain loop guarantees, under every trainer: real jobs of two islands, and SIGKILL."""
+
+import json
+import signal
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from trainer_job import Job, needs
+
+from atoll.data.journal import audit, read
+
+pytestmark = needs("transformers", "accelerate", "lightning", "trl", "peft", "torchtitan")
+
+SCRIPT = Path(__file__).with_name("trainer_island.py")
+BLOCKING = {"sync_every": 4}
+KILL = {"dies_at": [0, 6], "returns_at": 10, "options": BLOCKING}
+
+
+class Outcome:
+    """Runs `trainer_island.py`, and compares what its trainers drew with the job's journals."""
+
+    def __init__(self, folder, library, *, flags="", env=None, fails=False, **plan):
+        plan = json.dumps({"library": library, **plan})
+        flags = f"--max-restarts=1 --no-local-checkpoints {flags}"
+        with Job(folder, SCRIPT, folder, plan, options=flags, **(env or {})) as job:
+            code = job.wait()
+        self.logs = "".join(path.read_text() for path in sorted(folder.glob("island-*.log")))
+        assert bool(code) == fails, job.log()[-1500:] + self.logs[-5000:]
+        self.journals, self.seen, self.ends = (
+            read(folder),
+            *map(self._lines, [folder] * 2, ("seen", "end")),
+        )
+        entries = [entry for journal in self.journals.values() for entry in journal]
+        counted = {(peer, entry.round) for entry in entries for peer in (*entry.used, *entry.read)}
+        self.counted = [one for one in self.seen if (one["peer"], one["round"]) in counted]
+        self.used = Counter(sample for one in self.counted for sample in one["samples"])
+
+    @staticmethod
+    def _lines(folder, name):
+        path = folder / f"{name}.jsonl"
+        return [*map(json.loads, path.read_text().splitlines())] if path.exists() else []
+
+    @property
+    def step(self):
+        """Checks that both islands have ended with one model, and returns their trainers' step."""
+        assert {end["island"] for end in self.ends} == {0, 1}, self.logs[-5000:]
+        ((_, step),) = {(end["digest"], end["step"]) for end in self.ends}
+        return step
+
+    def check_passes(self, samples, passes=1):
+        assert self.used == dict.fromkeys(range(samples), passes)
+        assert audit(self.journals, samples=samples, passes=passes).problems == ()
+
+    def check_schedule(self):
+        """All islands have one rate at each step, which falls to almost 0 and not earlier."""
+        rates = dict(sorted((one["step"], one["rate"]) for one in self.counted))
+        assert [one["rate"] for one in self.counted] == pytest.approx(
+            [rates[one["step"]] for one in self.counted], abs=1e-6
+        )
+        assert 0 < min(rates.values()) == rates[max(rates)] < 0.15
+
+
+@pytest.mark.parametrize("library", ["huggingface", "trl", "lightning", "accelerate"])
+def test_two_islands_take_half_the_steps_of_an_epoch(tmp_path, library):
+    outcome = Outcome(tmp_path, library, rows=[190], options={"sync_every": 10}, bf16=True)
+    assert outcome.step == 24
+    outcome.check_passes(190)
+    outcome.check_schedule()
+
+
+@pytest.mark.parametrize(
+    ("library", "processes", "plan"),
+    [
+        ("huggingface", 2, {"accumulate": 2}),
+        ("lightning", 2, {"fsdp": True}),
+        ("accelerate", 1, {"accumulate": 2}),
+    ],
+)
+def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, plan):
+    flags = f"--nproc-per-node={processes}"
+    outcome = Outcome(tmp_path, library, flags=flags, rows=[224], epochs=2, **KILL, **plan)
+    assert outcome.step
+    assert len({one["peer"] for one in outcome.counted}) == 3 * processes
+    outcome.check_passes(224, passes=2)
+    outcome.check_schedule()
+
+
+@pytest.mark.parametrize(
+    ("library", "processes"), [("huggingface", 1), ("lightning", 2), ("torchtitan", 2)]
+)
+def test_islands_divide_a_stream_through_a_kill(tmp_path, library, processes):
+    """Lightning must not take its ranks from Slurm, whose tasks are the launchers."""
+    slurm = {"SLURM_NTASKS": "3", "SLURM_PROCID": "2", "SLURM_LOCALID": "0", "SLURM_JOB_NAME": "j"}
+    plan = {"rows": [256], "steps": 18, "stream": library != "torchtitan", **KILL}
+    outcome = Outcome(tmp_path, library, flags=f"--nproc-per-node={processes}", env=slurm, **plan)
+    assert outcome.step == 18
+    assert set(outcome.used.values()) == {1}
+    assert len(outcome.used) > 22 * 4 * processes
+    outcome.check_schedule()
+
+
+@pytest.mark.parametrize(("library", "private"), [("huggingface", True), ("lightning", None)])
+def test_sites_use_all_of_their_own_data(tmp_path, library, private):
+    """Without `private` it is a script that splits its data by island."""
+    rows = [100, 50] if private else [75, 75]
+    outcome = Outcome(tmp_path, library, rows=rows, dies_at=[0, 6], options={"private": private})
+    assert outcome.step
+    outcome.check_passes(150)
+    assert ("sample['input_ids'] has other values" in outcome.logs) == (private is None)
+    first, second = (end["losses"][-1] for end in outcome.ends)
+    assert first == second
+
+
+@pytest.mark.parametrize("library", ["huggingface", "lightning", "accelerate", "torchtitan"])
+def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
+    plan = {
+        "rows": [256],
+        "steps": 30,
+        "save_steps": 5,
+        "options": BLOCKING,
+        "flags": "--max-restarts=0",
+    }
+    before = Outcome(tmp_path, library, dies_at=[7, 25], fails=True, **plan)
+    outcome = Outcome(tmp_path, library, resumes=True, **plan)
+    assert outcome.step == 30
+    resumed = outcome.seen[len(before.seen) :]
+    assert [one["step"] for one in resumed if one["island"] == 0] == [*range(20, 30)]
+    assert list(outcome.used.values()) == [1] * (30 + 5 + 10) * 4
+    outcome.check_schedule()
+
+
+@pytest.mark.parametrize(
+    ("library", "timing"),
+    [("huggingface", {"delay_steps": 2}), ("lightning", {}), ("accelerate", {"quorum": 1})],
+)
+def test_one_islands_early_stop_ends_the_job(tmp_path, library, timing):
+    outcome = Outcome(tmp_path, library, steps=10_000, stops_at=6, options=BLOCKING | timing)
+    assert 6 <= outcome.step < (10_000 if "quorum" in timing else 13)
+
+
+def test_an_island_that_gets_sigterm_leaves_after_its_round(tmp_path):
+    plan = {"dies_at": [0, 6], "signal": signal.SIGTERM, "options": BLOCKING}
+    outcome = Outcome(tmp_path, "lightning", flags="--max-restarts=0", **plan)
+    assert outcome.counted == outcome.seen
+    assert sum(one["island"] for one in outcome.seen) in (8, 12)
+    outcome.check_passes(200)
+
+
+def test_an_island_that_missed_the_best_model_ends_with_it(tmp_path):
+    """The largest loss counts as best, so the best model is the first."""
+    best = {"load_best_model_at_end": True, "greater_is_better": True}
+    best |= {"eval_strategy": "steps", "eval_steps": 5}
+    outcome = Outcome(tmp_path, "huggingface", steps=25, save_steps=5, trainer=best, **KILL)
+    assert outcome.step == 25
+    assert len({max(end["losses"]) for end in outcome.ends}) == 2
+
+
+def test_a_method_without_a_ledger_trains_on_the_trainers_loader(tmp_path):
+    outcome = Outcome(tmp_path, "lightning", steps=10, options={"method": "NoLoCo", **BLOCKING})
+    assert [end["step"] for end in outcome.ends] == [10, 10]
+    assert "samples are not counted" in outcome.logs
+    assert len({tuple(one["samples"]) for one in outcome.seen}) == 20
