@@ -39,6 +39,7 @@ from atoll_launcher.settings import (
 )
 from atoll_launcher.storage.audit_command import audit
 from atoll_launcher.storage.export_command import export
+from atoll_launcher.storage.rollback import pin, rollback, unpin
 from atoll_launcher.trust.commands import TLS, TOKEN_FILE, certs, token, token_of
 from atoll_launcher.watch.commands import COMMANDS as WATCHING
 from atoll_launcher.watch.commands import links
@@ -372,6 +373,9 @@ for command in (
     *WATCHING,
 ):
     cli.add_command(command)
+cli.add_command(rollback)
+checkpoints.add_command(pin)
+checkpoints.add_command(unpin)
 bench.add_command(links)
 add_examples(cli)
 

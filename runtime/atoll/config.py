@@ -497,6 +497,23 @@ class SessionSettings:
         minimum=0,
     )
     checkpoint_keep: int = setting(3, "Number of complete checkpoints to keep.", minimum=1)
+    checkpoint_older: int = setting(
+        3,
+        "Older checkpoints to keep as well, at growing distances; not set: 0 if checkpoint_keep is "
+        "set. The last healthy one is kept in any case.",
+        follows=("checkpoint_keep", lambda keep: 0),
+        minimum=0,
+    )
+    rollbacks: int = setting(
+        0,
+        "How often the job may go back to its last healthy checkpoint by itself, skipping the data "
+        "since, when its loss shows that the model is ruined.",
+        minimum=0,
+        maximum=16,
+    )
+    min_members: int = setting(
+        1, "With fewer islands than this, the job saves and waits for more.", minimum=1
+    )
     checkpoint_own: bool = setting(
         True,
         "Whether checkpoints include each island's local state: optimizer, schedules and random "

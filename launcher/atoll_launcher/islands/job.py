@@ -119,6 +119,7 @@ class Job:
             self._observer,
             news=self._build_report,
             dismiss=self._dismiss,
+            roll_back=lambda island: self._restart(island, "the job is rolled back", may_save=True),
             restart=lambda island: self._restart(island, "an operator has it started again"),
         )
         self._outcome: asyncio.Future[sv.Finish] = self._loop.create_future()
@@ -252,11 +253,11 @@ class Job:
         if island in self._islands and island not in self._children.running:
             self._feed(sv.Removed(island=island, why=DRAINED))
 
-    def _restart(self, island: str, why: str) -> None:
+    def _restart(self, island: str, why: str, *, may_save: bool = False) -> None:
         if island in self._islands and island not in self._restart_reasons:
             if island in self._children.running:
                 self._restart_reasons[island] = why
-            self._feed(sv.RestartRequested(island=island))
+            self._feed(sv.RestartRequested(island=island, may_save=may_save))
 
     def _on_child_exit(self, ended: Exit) -> None:
         self._silent.discard(ended.island)

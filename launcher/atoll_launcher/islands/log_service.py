@@ -57,7 +57,9 @@ class LogService:
         news: Callable[[], pb.LauncherNews],
         dismiss: Callable[[str], None],
         restart: Callable[[str], None],
+        roll_back: Callable[[str], None] | None = None,
     ) -> None:
+        self._roll_back = roll_back or restart
         self._files = files
         self._build_report, self._dismiss, self._restart = news, dismiss, restart
         self._observer = observer
@@ -101,6 +103,8 @@ class LogService:
                         self._dismiss(command.dismiss)
                     case "restart":
                         self._restart(command.restart)
+                    case "roll_back":
+                        self._roll_back(command.roll_back)
         finally:
             writing.cancel()
             with contextlib.suppress(asyncio.CancelledError, grpc.aio.AioRpcError):

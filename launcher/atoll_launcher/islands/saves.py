@@ -158,6 +158,10 @@ class Saves:
                 self._drop(link)
                 return
             process.status, process.heard_s = status, self._loop.time()
+            if status.generation > self._newest.generation:  # A rollback has undone later rounds.
+                self._newest, self._last = status, {}
+            if status.generation < self._newest.generation:
+                continue
             self._last[status.island, status.shard] = status
             if status.stored_round >= max(1, self._newest.stored_round):
                 self._newest = status

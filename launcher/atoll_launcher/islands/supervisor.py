@@ -151,7 +151,7 @@ class Supervisor:
             case Joined():
                 island = self.islands[event.island]
                 island.has_joined, island.is_missing = True, False
-                if island.put_out is None:
+                if island.put_out is None and not island.restart_requested:
                     island.kill_at_s = math.inf
                 actions = []
             case Missing():
@@ -164,7 +164,7 @@ class Supervisor:
                     island.kill_at_s = min(island.kill_at_s, now + SILENT_S)
                 actions = []
             case RestartRequested():
-                actions = self._restart_now(self.islands[event.island], now)
+                actions = self._restart_now(self.islands[event.island], now, event.may_save)
             case OthersPresent():
                 self._other_island_count = event.count
                 actions = self._check_floor(now)
@@ -217,12 +217,15 @@ class Supervisor:
                 actions.append(Start(island=island.name, attempt=island.attempt))
         return actions
 
-    def _restart_now(self, island: IslandRecord, now: float) -> list[Action]:
+    def _restart_now(self, island: IslandRecord, now: float, may_save: bool) -> list[Action]:
         """Restarts an island on request. A running one is killed first and restarts on exit."""
         if self._is_ending(island) or island.state is IslandState.FINISHED:
             return []
         if island.state is IslandState.RUNNING:
             island.restart_requested = True
+            if may_save:
+                island.kill_at_s, island.backoff_s = now + self._kill_after_s, BACKOFF_FIRST_S
+                return []
             return [Kill(island=island.name)]
         if island.state is not IslandState.WAITING:
             island.attempt += 1

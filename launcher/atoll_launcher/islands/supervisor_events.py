@@ -71,6 +71,8 @@ class RestartRequested:
     """An island must restart regardless of the limit, because it hangs or an operator asked."""
 
     island: str
+    may_save: bool = False
+    """Whether it is ending by itself, and gets time to store its last round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -16,6 +16,8 @@ from atoll_launcher.completion import island_names
 from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError, NoJob
 from atoll_launcher.settings import RunSettings, option_name
 from atoll_launcher.trust.commands import TLS, identity
+
+T = TypeVar("T")
 
 WHERE = "[HOST:PORT] ISLAND"
 ANYWAY = click.option("--anyway", is_flag=True, help="Do not ask for confirmation.")
@@ -104,7 +106,7 @@ def stop(address: str | None, why: str, tls: Path | None) -> int:
     return exit_codes.OK
 
 
-def with_consent(act: Callable[[bool], str], anyway: bool) -> str:
+def with_consent(act: Callable[[bool], T], anyway: bool) -> T:
     """Calls `act(anyway)`. If the coordinator wants confirmation, asks the user and retries."""
     try:
         return act(anyway)

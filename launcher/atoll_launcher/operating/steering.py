@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from atoll.membership.steering import Orders
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating.commands import ANYWAY, WHY, locate_job, with_consent
@@ -36,7 +37,7 @@ def set_(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
     if not values:
         _list(address, tls)
         return exit_codes.OK
-    with_consent(lambda consent: _send("set", address, tls, why, values, consent), anyway)
+    with_consent(lambda consent: send_order("set", address, tls, why, values, consent), anyway)
     print("stored: it takes effect within two rounds, and atoll set lists the round")
     return exit_codes.OK
 
@@ -47,7 +48,7 @@ def set_(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
 @TLS
 def pause(address: str | None, why: str, tls: Path | None) -> int:
     """Have all islands save after one round, and wait. They keep their memory."""
-    _send("pause", address, tls, why)
+    send_order("pause", address, tls, why)
     print("the job saves and pauses within two rounds; atoll resume lets it go on")
     return exit_codes.OK
 
@@ -58,7 +59,7 @@ def pause(address: str | None, why: str, tls: Path | None) -> int:
 @TLS
 def resume(address: str | None, why: str, tls: Path | None) -> int:
     """Let a paused job go on."""
-    _send("resume", address, tls, why)
+    send_order("resume", address, tls, why)
     print("the job goes on")
     return exit_codes.OK
 
@@ -73,7 +74,7 @@ def checkpoint(address: str | None, why: str, tls: Path | None) -> int:
 
     if address is not None and not is_address(address):
         raise LauncherError(f"{address!r} is not HOST:PORT; did you mean atoll checkpoints?")
-    _send("checkpoint", address, tls, why)
+    send_order("checkpoint", address, tls, why)
     print("the job writes a checkpoint within two rounds; see atoll checkpoints list")
     return exit_codes.OK
 
@@ -105,28 +106,28 @@ def _value_of(text: str) -> object:
     return None if text.lower() == "none" else text.lower()
 
 
-def _send(
+def send_order(
     kind: str,
     address: str | None,
     tls: Path | None,
     why: str,
     values: Mapping[str, object] | None = None,
     anyway: bool = False,
-) -> str:
+) -> Orders:
+    """Gives an order in the user's name, and returns the job's orders."""
     from atoll_launcher.operating import orders
 
     user = str(os.getuid())
     with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
         user = getpass.getuser()
-    orders.steer(
+    return orders.steer(
         *locate_job(address, tls),
         kind=kind,
         values=json.dumps(values or {}),
         author=f"{user}@{socket.gethostname()}",
         why=why.encode(errors="replace").decode(),
         anyway=anyway,
-    )
-    return ""
+    )[0]
 
 
 def _list(address: str | None, tls: Path | None) -> None:

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from atoll.checkpoint import catalog
+from atoll.checkpoint import catalog, history
 from atoll.checkpoint.catalog import Checkpoint, LocatedPart
 from atoll.checkpoint.manifest import Manifest
 from atoll.checkpoint.read import PartEntry, problem_of
@@ -37,6 +37,19 @@ class CheckpointStatus:
 
     checkpoint: Checkpoint
     parts: dict[int, PartStatus]
+    is_diverged: bool = False
+
+    @property
+    def loss(self) -> float | None:
+        """The writer's training loss in that round, if it was reported."""
+        manifest = self.checkpoint.manifest
+        return None if manifest is None else manifest.values.get(history.LOSS)
+
+    @property
+    def notes(self) -> list[str]:
+        one = self.checkpoint
+        notes = {"diverged": self.is_diverged, "pinned": one.is_pinned, "aside": one.is_aside}
+        return [note for note, holds in notes.items() if holds]
 
     @property
     def unit(self) -> str:
@@ -75,12 +88,16 @@ def show(url: str, *, verify: bool, as_json: bool) -> int:
     Raises ConfigError or LauncherError if they cannot be listed.
     """
     try:
+        listed = catalog.survey(url, with_aside=True)
+        values = {c.key[0]: c.manifest.values for c in listed if c.manifest and not c.is_aside}
+        diverged = values.keys() - history.stored_rounds(values).healthy
         statuses = [
             CheckpointStatus(
                 checkpoint=each,
+                is_diverged=each.key[0] in diverged and not each.is_aside,
                 parts={n: _check_part(part, verify) for n, part in sorted(each.parts.items())},
             )
-            for each in catalog.survey(url)
+            for each in listed
         ]
     except OSError as error:
         raise LauncherError(
@@ -105,16 +122,16 @@ def _check_part(part: LocatedPart, verify: bool) -> PartStatus:
 
 def as_object(found: CheckpointStatus) -> dict[str, object]:
     """Converts a checkpoint to JSON values, without the fields of an unreadable manifest."""
-    own = sorted(found.checkpoint.own)
+    common = {"islands": sorted(found.checkpoint.own), "loss": found.loss, "notes": found.notes}
     if found.checkpoint.count == 1 and not found.checkpoint.by_workers:
-        return {**_part_as_object(found.parts[0]), "islands": own}
+        return {**_part_as_object(found.parts[0]), **common}
     return {
         "name": found.name,
         "round": found.checkpoint.key[0],
         "state": found.state.lower(),
         "problem": "; ".join(_problems(found)) or None,
         f"{found.unit}s": found.checkpoint.count,
-        "islands": own,
+        **common,
         "parts": [{found.unit: n, **_part_as_object(part)} for n, part in found.parts.items()],
     }
 
@@ -172,10 +189,12 @@ def _print_table(url: str, statuses: list[CheckpointStatus]) -> None:
         return
     console.print(f"{url}, newest first", markup=False)
     has_own = any(status.checkpoint.own for status in statuses)
+    has_loss = any(status.loss is not None or status.notes for status in statuses)
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for name, justify in (
         ("round", "right"),
         ("state", "left"),
+        *((("loss", "left"),) if has_loss else ()),
         ("written", "left"),
         ("size", "right"),
         ("files", "right"),
@@ -189,6 +208,9 @@ def _print_table(url: str, statuses: list[CheckpointStatus]) -> None:
         manifests = [part.entry.manifest for part in status.parts.values()]
         readable = [manifest for manifest in manifests if manifest is not None]
         cells = _summary_cells(readable) if readable else ["-"] * 5
+        if has_loss:
+            loss = "-" if status.loss is None else f"{status.loss:.4g}"
+            cells.insert(0, " ".join([loss, *status.notes]))
         own = [str(len(status.checkpoint.own))] if has_own else []
         table.add_row(str(status.checkpoint.key[0]), status.state, *cells, *own, status.name)
     console.print(table)

@@ -6,9 +6,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from atoll.checkpoint import read
+from atoll.checkpoint import marks, read
 from atoll.checkpoint.folders import folder_of, join_url, owner_of, shard_of, worker_of
-from atoll.checkpoint.parts import stamp_of
+from atoll.checkpoint.manifest import Manifest
+from atoll.checkpoint.parts import key_of, stamp_of
 from atoll.checkpoint.read import PartEntry
 from atoll.checkpoint.rules import round_of
 from atoll.checkpoint.storage import Storage, open_storage
@@ -53,6 +54,18 @@ class Checkpoint:
     whole_before: int = 0
     by_workers: bool = False
     own: dict[str, list[OwnPart]] = field(default_factory=dict)
+    is_pinned: bool = False
+    is_aside: bool = False
+
+    @property
+    def stamped(self) -> tuple[int, str]:
+        """The round and the stamp in its parts' names."""
+        return key_of(self.parts[min(self.parts)].entry.name)
+
+    @property
+    def manifest(self) -> Manifest | None:
+        """The manifest of its first readable part."""
+        return next(filter(None, (self.parts[n].entry.manifest for n in sorted(self.parts))), None)
 
     @property
     def is_whole(self) -> bool:
@@ -73,8 +86,8 @@ class Checkpoint:
         return max(part.entry.known.created_s for part in self.parts.values())
 
 
-def survey(url: str, check: Check | None = None) -> list[Checkpoint]:
-    """Returns the checkpoints at `url`, newest first.
+def survey(url: str, check: Check | None = None, *, with_aside: bool = False) -> list[Checkpoint]:
+    """Returns the checkpoints at `url`, newest first; by default without those set aside.
 
     Raises OSError if the URL cannot be listed, and ConfigError if it is unusable.
     """
@@ -108,7 +121,11 @@ def survey(url: str, check: Check | None = None) -> list[Checkpoint]:
         shared = by_stamp.get((round_of(own_part.name) or 0, stamp_of(own_part.name)))
         if shared is not None:
             shared.own.setdefault(island, []).append(own_part)
-    return sorted(checkpoints.values(), key=lambda c: (c.key[0], c.created_s), reverse=True)
+    pinned, aside = marks.pinned_in(folders), marks.aside_in(folders)
+    for one in checkpoints.values():
+        one.is_pinned, one.is_aside = one.stamped in pinned, one.stamped in aside
+    listed = [one for one in checkpoints.values() if with_aside or not one.is_aside]
+    return sorted(listed, key=lambda c: (c.key[0], c.created_s), reverse=True)
 
 
 def folders_of(checkpoint: Checkpoint) -> list[str]:

@@ -6,34 +6,42 @@ the shared state. Every island writes its own state. Runs on the user's thread.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import tempfile
+import threading
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from atoll.checkpoint import rollbacks
 from atoll.checkpoint.last_round import Committed
 from atoll.checkpoint.marks import Member
 from atoll.checkpoint.own_store import ResumePoint, assign_heirs
 from atoll.checkpoint.part_store import Gatherer, LocalGatherer
+from atoll.checkpoint.read import listed
 from atoll.checkpoint.rendezvous import Rendezvous, has_group
 from atoll.checkpoint.site import Site, fit_to_disk, spans_machines
 from atoll.checkpoint.write import Origin, Snapshot
-from atoll.errors import MismatchError
+from atoll.errors import CheckpointError, MismatchError
+from atoll.watching.loss_curve import Curve
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from atoll.activity import Activity
-    from atoll.checkpoint.checkpointer import ReportEvent, WriteRequest
+    from atoll.checkpoint.checkpointer import WriteRequest
+    from atoll.checkpoint.manifest import Manifest
     from atoll.checkpoint.metrics import CheckpointMetrics
     from atoll.checkpoint.own_store import OwnStore
+    from atoll.checkpoint.part_store import PartStore
     from atoll.checkpoint.read import Targets
     from atoll.config import SessionSettings
     from atoll.control.membership import Membership
     from atoll.session.ending import Ending
     from atoll.session.metrics import IslandMetrics
+    from atoll.session.reporting import Reporter
 
 logger = logging.getLogger(__name__)
 
@@ -109,11 +117,14 @@ class IslandCheckpoints:
         membership: Callable[[], Membership],
         ending: Ending,
         activity: Activity,
-        tell: ReportEvent,
+        reporter: Reporter,
     ) -> None:
         self.saved: Checkpointable | None = None
         """The state to save."""
-        self._settings, self._membership, self._tell = settings, membership, tell
+        self.skipped: Manifest | None = None
+        """The checkpoint from which the last restore took its data position, after a rollback."""
+        self._settings, self._membership, self._tell = settings, membership, reporter.notice
+        self._reporter, self._losses, self._is_writer = reporter, Curve(), False
         self._ending, self._last, self._activity = ending, ending.last, activity
         self._site: Site | None = None
         self._processes = 1
@@ -163,8 +174,11 @@ class IslandCheckpoints:
             place.shared.progress.on_move = partial(
                 self._activity.advanced, "restoring a checkpoint"
             )
-        stored = self._site.announce(self._processes)
-        return lambda: max(saved.round, stored)
+        stored = self._site.announce(self._processes, self._ordered())
+        return lambda: max(rollbacks.rank_of(rollbacks.generation(saved.line), saved.round), stored)
+
+    def _ordered(self) -> list[rollbacks.Rollback]:
+        return rollbacks.ordered_in(self._membership().orders)
 
     def restore(self, saved: Checkpointable) -> bool:
         """Loads the newest checkpoint into `saved` if it is newer, and returns whether it did.
@@ -179,21 +193,33 @@ class IslandCheckpoints:
         site.remove_stale_marks(lambda: [peer.id.hex() for peer in self._membership().peers])
 
         def newest_place() -> int:
-            newest = site.newest() if len(site.places) > 1 else None
+            site.roll_back(self._ordered())  # again, since old writers may have been at work
+            newest = site.newest() if len(site.places) > 1 or site.rollbacks else None
+            if site.rollbacks and (newest is None or newest[1].round < site.rollbacks[-1].to):
+                raise CheckpointError(
+                    f"the job was rolled back to {saved.counts} {site.rollbacks[-1].to}, which is "
+                    f"not in {site.places[0].shared.root.url}; start it with the site that has it"
+                )
             return 0 if newest is None else site.places.index(newest[0])
 
         place = site.places[min(self._gatherer.gather(newest_place))]
         shared = place.shared
+        is_undone = not set(site.rollbacks) <= set(rollbacks.named_in(saved.line))
         restored = shared.restore(
             job=self._settings.job,
-            newer_than=saved.round,
+            newer_than=0 if is_undone else saved.round,
             begin=saved.restoring,
             on_damaged=place.checkpointer.damaged,
             gatherer=self._gatherer,
             relayout=getattr(saved, "relayout", None),
         )
         if restored is not None:
-            saved.restored(restored.manifest.values)
+            values = restored.manifest.values
+            self.skipped = _skipped(site, shared, restored.manifest)
+            saved.restored(
+                rollbacks.with_data_of(values, self.skipped.values) if self.skipped else values
+            )
+            site.roll_back(rollbacks.named_in(rollbacks.line_of(restored.manifest)))
             place.checkpointer.restored(
                 restored.manifest.round,
                 restored.url_in(shared.root.url),
@@ -208,7 +234,7 @@ class IslandCheckpoints:
                     shared.job_url,
                     error,
                 )
-        saved.line = shared.line
+        saved.line = shared.line + "".join(rollback.mark for rollback in site.rollbacks)
         return restored is not None
 
     def begin(self, on_exit: Callable[[BaseException | None], None]) -> None:
@@ -217,6 +243,8 @@ class IslandCheckpoints:
         if site is None or saved is None or self._last.places:
             return
         site.meet()
+        site.follow(saved.line)
+        self._losses = Curve(site.losses(saved.round))
         if not any(site.is_mate(holder.hex()) for holder in self._membership().holders):
             site.protect_newer(saved.round, saved.line)
         site.add_spare(saved.line)
@@ -232,7 +260,11 @@ class IslandCheckpoints:
         )
         first.checkpointer.keep, self._is_periodic = max(1, fit.keep), fit.keep > 0
         self._keeps_own &= fit.has_own
-        self._last.places = site.places
+        # The checkpoint that a rollback goes back to must outlive this run's last write.
+        first.shared.may_prune = lambda: set(self._ordered()) <= set(site.rollbacks)
+        first.shared.on_retired = self._report_stored
+        self._set_writer(is_writer)
+        self._last.places, self._last.generation = site.places, rollbacks.generation(saved.line)
         self._ending.start(on_exit)
 
     def restore_own(self, saved: Checkpointable, peer: str) -> bool:
@@ -318,6 +350,8 @@ class IslandCheckpoints:
         older = members[: members.index(membership.peer)] if membership.peer in members else ()
         shard = site.member.shard
         self._held, self._has_stepped = getattr(saved, "hold", Held)(), False
+        loss = self._reporter.now.loss
+        self._losses.add(saved.round, loss, 0.0)
         self._last.committed = committed = Committed(
             round=saved.round,
             epoch=epoch,
@@ -328,9 +362,11 @@ class IslandCheckpoints:
             partners=[mate for mate in site.mates if mate.shard != shard],
             snapshot=self._held.snapshot,
             copy=self._held.copy,
+            losses=tuple(self._losses.points),
             is_own_taken=not self._keeps_own,
         )
         self._ending.wants_own = False
+        self._set_writer(not committed.elders)
         if self._ending.has_ended:
             self.save()
         elif self._is_periodic:
@@ -365,6 +401,17 @@ class IslandCheckpoints:
             self._last.store()
             self._ending.is_copying = False
 
+    def _set_writer(self, is_writer: bool) -> None:
+        was_writer, self._is_writer = self._is_writer, is_writer
+        if is_writer and not was_writer:
+            threading.Thread(target=self._report_stored, name="atoll-list", daemon=True).start()
+
+    def _report_stored(self) -> None:
+        """Tells the coordinator where a rollback could go. Thread: any."""
+        if self._site is not None and self._is_writer and self._settings.coordinator is not None:
+            with contextlib.suppress(OSError):
+                self._reporter.update(stored=self._site.stored().to_json())
+
     def _take_snapshots(self, saved: Checkpointable, committed: Committed) -> list[WriteRequest]:
         place, requests = committed.places[0], []
         if not committed.elders:
@@ -375,6 +422,21 @@ class IslandCheckpoints:
             committed.is_own_taken = True
             requests.append(committed.request(place.own, committed.own))
         return requests
+
+
+def _skipped(site: Site, store: PartStore, restored: Manifest) -> Manifest | None:
+    """Returns the undone checkpoint whose data position to take, if a rollback asks for that."""
+    last = site.rollbacks[-1] if site.rollbacks else None
+    if not last or not last.skips_data or last in rollbacks.named_in(rollbacks.line_of(restored)):
+        return None
+    later = listed(store.root, lambda: rollbacks.abandoned(store.job_url, is_split=store.is_split))
+    own = None if later is None else later.parts.get(store.number % later.count)
+    manifest = None if own is None else own.entry.manifest
+    seen = rollbacks.generation(rollbacks.line_of(restored))
+    if manifest is None or rollbacks.generation(rollbacks.line_of(manifest)) < seen:
+        logger.warning("no data is skipped: no round after %d was stored", restored.round)
+        return None
+    return manifest
 
 
 def _meeting_file(settings: SessionSettings) -> str | None:

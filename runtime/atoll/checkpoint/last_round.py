@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from atoll.accelerator.threads import DeviceThread
-from atoll.checkpoint import marks
+from atoll.checkpoint import history, marks
 from atoll.checkpoint.checkpointer import Checkpointer, PartWriter, WriteRequest, error_text
 from atoll.checkpoint.status import SaveStatus
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from atoll.checkpoint.own_store import OwnStore
     from atoll.checkpoint.part_store import PartStore
     from atoll.checkpoint.write import Snapshot
+    from atoll.watching.loss_curve import LossPoint
 
 _POLL_S = 0.03
 
@@ -62,6 +63,7 @@ class Committed:
     member: marks.Member
     elders: Sequence[marks.Member] = ()
     partners: Sequence[marks.Member] = ()
+    losses: Sequence[LossPoint] = ()
     snapshot: Snapshot | None = None
     copy: Callable[[], Snapshot] | None = None
     own: Snapshot | None = None
@@ -70,6 +72,8 @@ class Committed:
     problems: dict[str, str] = field(default_factory=dict)
 
     def request(self, store: PartWriter, snapshot: Snapshot) -> WriteRequest:
+        if store.counts_in_metrics:  # the shared part
+            snapshot = replace(snapshot, values=snapshot.values | history.values_of(self.losses))
         return WriteRequest(store=store, snapshot=snapshot, epoch=self.epoch, line=self.line)
 
 
@@ -81,7 +85,7 @@ class LastRound:
         self.committed: Committed | None = None
         self.places: Sequence[Place] = ()
         """The locations that `status` describes."""
-        self.stall_s = stall_s
+        self.stall_s, self.generation = stall_s, 0
         self._state_lock = threading.RLock()
         self._lock = threading.Condition()
         self._wanted: Committed | None = None
@@ -115,7 +119,8 @@ class LastRound:
 
     def status(self) -> SaveStatus:
         """Describes what is held and what is stored."""
-        status, committed, trying = SaveStatus(is_busy=self._is_busy), self.committed, self._place
+        status = SaveStatus(is_busy=self._is_busy, generation=self.generation)
+        committed, trying = self.committed, self._place
         for place in self.places:
             if place.checkpointer.whole_round >= max(1, status.stored_round):
                 status = replace(

@@ -2,6 +2,8 @@
 
     .member-SHARD-PEER     a process writes here; the content changes while it stores a last round
     .pinned-ROUND-STAMP    this checkpoint is never deleted
+    .aside-ROUND-STAMP     a rollback has undone it: it is neither deleted nor restored
+    .rollback-...          see `rollbacks`
 
 Members that see each other's marks form a *site*, whose oldest member writes the shared state. A
 mark that is missed only causes a second copy. All functions raise OSError unless stated otherwise.
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 _MEMBER = re.compile(r"\.member-(\d{1,5})-(\w+)")
 _PINNED = re.compile(r"\.pinned-(\d{1,19})-([0-9a-f]*)")
+_ASIDE = re.compile(r"\.aside-(\d{1,19})-([0-9a-f]*)")
 
 _BEAT_S = 0.25
 _REMOTE_BEAT_S = 1.5
@@ -54,6 +57,16 @@ def pin_of(round_: int, stamp: str) -> str:
 def pinned_in(names: Iterable[str]) -> set[tuple[int, str]]:
     """Returns (round, stamp) of the pinned checkpoints, given the entries of their location."""
     return {(int(match[1]), match[2]) for match in filter(None, map(_PINNED.fullmatch, names))}
+
+
+def aside_of(round_: int, stamp: str) -> str:
+    """Returns the name of the mark that sets a checkpoint aside."""
+    return f".aside-{round_}-{stamp}"
+
+
+def aside_in(names: Iterable[str]) -> set[tuple[int, str]]:
+    """Works like `pinned_in` for the checkpoints that are set aside."""
+    return {(int(match[1]), match[2]) for match in filter(None, map(_ASIDE.fullmatch, names))}
 
 
 def beat_s(root: Storage) -> float:

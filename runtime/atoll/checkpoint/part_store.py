@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from atoll.checkpoint import catalog, marks, parts
+from atoll.checkpoint import catalog, history, marks, parts
 from atoll.checkpoint import read as reading
 from atoll.checkpoint.checkpointer import Unreadable
 from atoll.checkpoint.compression import CompressionPolicy, Mode
@@ -87,6 +87,11 @@ class PartStore:
         """Identifies this run of the job; set by `restore`."""
         self.floor: int | None = None
         """If set, checkpoints are kept back to this round, because other islands need them."""
+        self.older = 0
+        """How many checkpoints to keep beyond the newest ones and the last healthy one."""
+        self.may_prune: Callable[[], bool] = lambda: True
+        self.on_retired: Callable[[], None] = lambda: None
+        self._values: dict[str, dict[str, Any]] = {}  # of the first part, by its name
         self.progress = Progress()
         self.present: Collection[int] = range(count)
         """The numbers of the parts that are written here, and not to another machine's disk."""
@@ -160,16 +165,36 @@ class PartStore:
 
     def _names(self) -> list[list[str]]:
         """Lists the parts by number. This process's parts stand in for those on other disks."""
-        return [
-            (storage if number in self.present else self.storage).names()
-            for number, storage in enumerate(self._storages)
-        ]
+        aside = marks.aside_in(self.root.folders())
+        storages = (s if n in self.present else self.storage for n, s in enumerate(self._storages))
+        return [[name for name in s.names() if parts.key_of(name) not in aside] for s in storages]
+
+    def values_of(self, versions: Sequence[parts.Version]) -> dict[int, dict[str, Any]]:
+        """Returns the manifests' values by round. All processes read those of the first part."""
+        first, known, values = min(self.present), self._values, {}
+        for name in (version.names[first] for version in reversed(versions)):
+            if name in known:
+                values[name] = known[name]
+            elif (manifest := reading.entry_of(self._storages[first], name).manifest) is not None:
+                values[name] = manifest.values
+        self._values = values
+        return {round_of(name) or 0: own for name, own in values.items()}
+
+    def _spared(self, kept_from: int, newest: int) -> set[tuple[int, str]]:
+        """Returns the last healthy checkpoint, and the thinning series before `kept_from`."""
+        # The other parts of the newest may be unfinished, and their writers must decide alike.
+        versions = [one for one in self.whole() if self.count == 1 or one.round != newest]
+        stored = history.stored_rounds(self.values_of(versions))
+        old = [round_ for round_ in stored.healthy if round_ < kept_from]
+        series = history.thinned(old, kept_from=kept_from, newest=newest, count=self.older)
+        keys = {one.round: parts.key_of(one.names[self.number]) for one in reversed(versions)}
+        return {keys[round_] for round_ in (*series, *stored.healthy[-1:])}
 
     def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes this process's parts that are older than the newest `keep` whole checkpoints.
 
         Returns their names. Equally old parts of departed islands and of earlier layouts are
-        deleted too.
+        deleted too. Checkpoints that are pinned, set aside or `_spared` stay.
 
         Raises OSError if the part just written cannot be read back. Older parts are then kept. If
         the checkpoint has other parts, the bad one is deleted so that their writers do not count
@@ -185,6 +210,11 @@ class PartStore:
                 delete(self.storage, [written.name])
             self._lines[written.name] = None
             raise Unreadable(problem)
+        obsolete = self._prune(written, keep) if self.may_prune() else []
+        self.on_retired()
+        return obsolete
+
+    def _prune(self, written: WrittenPart, keep: int) -> list[str]:
         assert written.manifest.part is not None  # set by `write`
         line = written.manifest.part.line
         entries = reading.survey(self.storage)
@@ -202,7 +232,9 @@ class PartStore:
         if retention is None:
             return []
         folders = self.root.folders()
-        retention = replace(retention, spared=frozenset(marks.pinned_in(folders)))
+        spared = self._spared(retention.oldest, written.manifest.round)
+        spared |= marks.pinned_in(folders) | marks.aside_in(folders)
+        retention = replace(retention, spared=frozenset(spared))
         obsolete = retention.expendable([*names[self.number], *unreadable])
         delete(self.storage, obsolete)
         self.storage.clean()
@@ -343,7 +375,8 @@ class PartStore:
     def _survey(self, job: str) -> list[PartEntry]:
         entries = reading.listed(self.storage, lambda: reading.survey(self.storage))
         reading.require_job(self.storage, entries, job)
-        return [self._check_part_number(entry) for entry in entries]
+        aside = marks.aside_in(reading.listed(self.root, self.root.folders))
+        return [self._check_part_number(e) for e in entries if parts.key_of(e.name) not in aside]
 
     def _of_other_sizes(self, job: str) -> list[catalog.Checkpoint]:
         """Returns the checkpoints with another number of parts, newest first."""

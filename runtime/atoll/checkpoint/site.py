@@ -9,16 +9,20 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.checkpoint import marks, parts, room
+from atoll.checkpoint import history, marks, parts, rollbacks, room
 from atoll.checkpoint.checkpointer import Checkpointer, ReportEvent, error_text
 from atoll.checkpoint.compression import mode_of
 from atoll.checkpoint.folders import own_name_of
 from atoll.checkpoint.last_round import Place
 from atoll.checkpoint.own_store import OwnStore
 from atoll.checkpoint.part_store import PartStore
+from atoll.checkpoint.read import listed
+from atoll.checkpoint.rollbacks import Rollback
 from atoll.errors import CheckpointError
 
 if TYPE_CHECKING:
@@ -27,6 +31,7 @@ if TYPE_CHECKING:
     from atoll.checkpoint.metrics import CheckpointMetrics
     from atoll.checkpoint.write import Origin
     from atoll.config import SessionSettings
+    from atoll.watching.loss_curve import LossPoint
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +57,9 @@ def fit_to_disk(
     fit = room.fit(
         room_bytes, shared_bytes=shared_bytes, own_bytes=own_bytes, keep=keep, extra=extra
     )
+    # The older series is a luxury, so it leaves half of the disk to others.
+    spare = room_bytes // (2 * max(1, shared_bytes + own_bytes)) - keep - extra
+    store.older = max(0, min(store.older, spare))
     if fit != wanted and store.number == min(store.present):
         needed_bytes = (keep + extra) * (shared_bytes + own_bytes)
         text = (
@@ -81,10 +89,12 @@ class Site:
         self.mates = {self.member}
         """The processes that wrote to the first location when this one entered the view."""
         self.places = [self._place(url) for url in settings.checkpoint_urls]
+        self.rollbacks: list[Rollback] = []
         self._found: tuple[Place, parts.Version] | None = None  # the newest, before joining
 
-    def announce(self, processes: int) -> int:
-        """Marks the first location as used by this process. Returns the newest round stored here.
+    def announce(self, processes: int, ordered: Collection[Rollback]) -> int:
+        """Marks the first location as used by this process. Obeys the `ordered` rollbacks, and
+        returns the `rollbacks.rank_of` the newest checkpoint here.
 
         Raises ConfigError if a location holds another job's checkpoints.
         """
@@ -93,12 +103,56 @@ class Site:
             if place.shared.root.reads_are_cheap:  # until `meet` knows better
                 place.shared.present = (self.member.shard,)
         try:
+            self.roll_back(ordered)
             self._found = self.newest()
             root.put_mark(self.member.mark, b"")
         except (OSError, CheckpointError) as error:  # Another island may have the state.
             cause = error_text(error.__cause__ or error)
             self._warn(f"{root.url} cannot take checkpoints now: {cause}")
-        return 0 if self._found is None else self._found[1].round
+        generation = self.rollbacks[-1].number if self.rollbacks else 0
+        return rollbacks.rank_of(generation, 0 if self._found is None else self._found[1].round)
+
+    def roll_back(self, learned: Collection[Rollback]) -> None:
+        """Applies these rollbacks and the recorded ones. Raises CheckpointError."""
+        for place in self.places:
+            root, known = place.shared.root, [*self.rollbacks, *learned]
+            self.rollbacks = listed(root, partial(rollbacks.apply, root, known))
+
+    def follow(self, line: str) -> None:
+        """Gives this site exactly the rollbacks of the job that it has joined."""
+        obeyed = rollbacks.named_in(line)
+        if obeyed == self.rollbacks:
+            return
+        try:
+            for missed in set(self.rollbacks) - set(obeyed):
+                for place in self.places:  # A later restart would throw the job back.
+                    place.shared.root.remove_mark(missed.mark)
+                self._warn(
+                    f"the rollback to {missed.to} is dropped, because the job began without this "
+                    "site; repeat it with atoll rollback"
+                )
+            self.rollbacks = []
+            self.roll_back(obeyed)
+            self._found = self.newest()
+        except (OSError, CheckpointError) as error:
+            self._warn(f"the job's rollbacks were not recorded here: {error_text(error)}")
+
+    def losses(self, round_: int) -> list[LossPoint]:
+        """Returns the losses up to this round, as the newest checkpoint here has them."""
+        if self._found is None:
+            return []
+        place, version = self._found
+        values = place.shared.values_of([version]).get(version.round, {})
+        return [point for point in history.points_in(values) if point.round <= round_]
+
+    def stored(self) -> history.StoredRounds:
+        """Lists the rounds at the first location. Thread: any. Raises OSError."""
+        store = self.places[0].shared
+        return replace(
+            history.stored_rounds(store.values_of(store.whole())),
+            generation=self.rollbacks[-1].number if self.rollbacks else 0,
+            automatic=self._settings.rollbacks,
+        )
 
     def newest(self) -> tuple[Place, parts.Version] | None:
         """Returns the newest whole checkpoint. Raises ConfigError or CheckpointError."""
@@ -158,6 +212,7 @@ class Site:
         settings = self._settings
         compress = mode_of(settings.checkpoint_compress)
         shared = PartStore(url, settings.shard, settings.shards, compress=compress)
+        shared.older = settings.checkpoint_older
         checkpointer = Checkpointer(
             self._origin,
             every=settings.checkpoint_every,

@@ -22,6 +22,7 @@ class SaveStatus:
 
     Attributes:
         round: The last committed round that it holds, or 0.
+        generation: The number of the last rollback before that round, or 0.
         stored_round: The newest round of this run that it knows to be whole, at `url`.
         is_split: Whether some parts of that checkpoint are on other machines' disks.
         is_busy: Whether it is storing its last round, of which `bytes` are written.
@@ -34,6 +35,7 @@ class SaveStatus:
     unit: str = "round"
     is_elastic: bool = False
     round: int = 0
+    generation: int = 0
     stored_round: int = 0
     url: str = ""
     is_split: bool = False

@@ -373,6 +373,7 @@ class ControlClient:
             left=machine.left,
             ended=ended,
             draining=machine.draining,
+            coming=machine.coming,
             orders=machine.orders,
             links_measured=self._links_measured,
             history=self._history,
@@ -427,7 +428,9 @@ class ControlClient:
         """Closes the engine after this peer has left the job, which wakes every waiting op."""
         if self._driver is not None:
             self._publish(self._machine.ended)  # first, so that woken threads see the reason
-            if isinstance(self._machine.ended, errors.JobStopped) and self._machine.member:
+            error = self._machine.ended
+            is_rollback = getattr(error, "reason", "") == Departure.STOPPED.value
+            if (isinstance(error, errors.JobStopped) or is_rollback) and self._machine.member:
                 self._driver.close_after(STOP_S)
             else:
                 self._driver.close()

@@ -192,6 +192,7 @@ def report(value: Any) -> m.Report:
         notice_kind=text(value.notice_kind, MAX_NAME, "a notice's kind"),
         notice=text(value.notice, MAX_TEXT, "a notice"),
         round_s=value.round_s,
+        stored=text(value.stored, MAX_TEXT, "stored rounds"),
         rounds_due=value.rounds_due,
         refused=value.refused,
         delta_norm=value.delta_norm,

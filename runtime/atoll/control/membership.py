@@ -34,6 +34,8 @@ class Membership:
     draining: str = ""
     """Why this island must leave after its current round; empty if it may stay."""
     orders: Orders = field(default_factory=Orders)
+    coming: tuple[PeerId, ...] = ()
+    """The members of the views that are issued but not installed yet."""
     links_measured: bool = False
     """Whether `view` came with measured link figures."""
     history: Mapping[int, View] = field(default_factory=dict)

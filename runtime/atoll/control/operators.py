@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,9 @@ from atoll.config import nearest
 from atoll.control.channel import unary_handler
 from atoll.control.convert_health import MAX_TROUBLES, supervised_from_pb
 from atoll.control.fields import MalformedMessage
+from atoll.control.rollback_call import Rollbacks
 from atoll.control.steer_call import steer
+from atoll.errors import MisuseError
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
@@ -74,6 +76,7 @@ class Operators:
         Launchers' reports go to `health`."""
         self._trust = trust
         self._health = health
+        self.rollbacks = Rollbacks(health, self._restart_all)
         self._term_or_abort = leading
         self._launchers: set[_Launcher] = set()
         self._log_reads: dict[int, _LogRead] = {}
@@ -103,7 +106,7 @@ class Operators:
             launcher.ended.set()
 
     async def _steer(self, request: pb.SteerRequest, context: Any) -> pb.SteerReply:
-        return await steer(self._trust, self._term_or_abort, request, context)
+        return await steer(self._trust, self.rollbacks, self._term_or_abort, request, context)
 
     async def _drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
@@ -155,6 +158,16 @@ class Operators:
             )
         for launcher in launchers:
             launcher.commands.put_nowait(pb.LauncherCommand(restart=island))
+
+    def _restart_all(self, islands: Collection[str]) -> None:
+        if alone := sorted(island for island in islands if not self._launchers_of(island)):
+            raise MisuseError(
+                f"no launcher (atoll run) is connected that could restart {alone[0]}; stop the "
+                "job, then: atoll rollback URL"
+            )
+        for island in islands:
+            for launcher in self._launchers_of(island):
+                launcher.commands.put_nowait(pb.LauncherCommand(roll_back=island))
 
     def _launchers_of(self, island: str) -> list[_Launcher]:
         return [launcher for launcher in self._launchers if island in launcher.islands]

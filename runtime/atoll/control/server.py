@@ -274,6 +274,8 @@ class CoordinatorServer:
         if self._status_stale:
             self._status_stale = False
             self._refresh_status()
+        if self._term is not None:
+            self._operators.rollbacks.watch(self._term)
         if self._term is not None and self._term.machine.stopping and not self._streams:
             self._all_peers_gone.set()
 

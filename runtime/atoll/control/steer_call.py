@@ -22,6 +22,7 @@ from atoll.trust.names import Role
 from atoll.watching.phrases import truncate
 
 if TYPE_CHECKING:
+    from atoll.control.rollback_call import Rollbacks
     from atoll.control.term import Term
     from atoll.control.trust_calls import AccessControl
 
@@ -36,6 +37,7 @@ _NOT_STEERABLE = (
 
 async def steer(
     trust: AccessControl,
+    rollbacks: Rollbacks,
     leading: Callable[[Any], Awaitable[Term]],
     request: pb.SteerRequest,
     context: Any,
@@ -45,13 +47,16 @@ async def steer(
     term = await leading(context)
     orders, news = term.machine.course
     try:
-        if news is None and request.kind != "resume":
+        if news is None and request.kind not in ("resume", "rollback"):
             raise MisuseError(_NOT_STEERABLE)
         news = news or CourseNews(settings={})
         if request.kind:
             caller = trust.caller(context)
             order = _order_of(request, caller.holder.name if caller and caller.holder else "")
-            check(order, orders, news)
+            if order.kind == "rollback":
+                order = rollbacks.begin(term, order)
+            else:
+                check(order, orders, news)
             if not request.anyway and (risk := risk_of(order, orders, news)):
                 await context.abort(grpc.StatusCode.ABORTED, risk)
             await term.handled(order)

@@ -13,7 +13,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,8 @@ class Entry:
     shard: int = 0
     read: dict[str, tuple[tuple[ShardPiece, ...], ...]] = field(default_factory=dict)
     """For streams: maps each contributor to the pieces it read, by source."""
+    skipped_s: float = 0.0
+    """The time of the restart that undid this round and skipped its samples, or 0."""
     extent: Extent | None = None
 
     @property
@@ -57,28 +59,33 @@ class Entry:
 class Restart:
     """Records that the job was restored to the end of round `restored`, in view `epoch`.
 
-    Later rounds that committed before the restart are void and will be repeated.
+    Later rounds that committed before the restart are void and will be repeated. After a rollback
+    that skips data, `skipped` is the round and the time of the checkpoint up to which their samples
+    stay used.
     """
 
     time_s: float
     restored: int
     epoch: int
+    skipped: tuple[int, float] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Audit:
     """The result of `audit`. `positions` counts the samples used in each pass; `problems` is empty
-    if the audit passed."""
+    if the audit passed. They include those of `skipped_rounds`, which a rollback has undone."""
 
     rounds: int
     positions: dict[int, int]
     problems: tuple[str, ...]
+    skipped_rounds: int = 0
 
 
 def line_of(entry: Entry | Restart) -> str:
     """Encodes a record as one line of JSON, without the newline."""
     if isinstance(entry, Restart):
-        return json.dumps({"time": entry.time_s, "restored": entry.restored, "epoch": entry.epoch})
+        restart = {"time": entry.time_s, "restored": entry.restored, "epoch": entry.epoch}
+        return json.dumps({**restart, "skipped": entry.skipped} if entry.skipped else restart)
     value: dict[str, Any] = {
         "time": entry.time_s,
         "round": entry.round,
@@ -144,8 +151,12 @@ def restart_of(line: str) -> Restart | None:
     value = json.loads(line)
     if "restored" not in value:
         return None
+    round_, created_s = value.get("skipped", (0, 0.0))
     return Restart(
-        time_s=float(value["time"]), restored=int(value["restored"]), epoch=int(value["epoch"])
+        time_s=float(value["time"]),
+        restored=int(value["restored"]),
+        epoch=int(value["epoch"]),
+        skipped=(int(round_), float(created_s)) if round_ else None,
     )
 
 
@@ -190,13 +201,21 @@ def drop_void_entries(entries: Iterable[Entry], restarts: Sequence[Restart]) -> 
 
     This compares timestamps, so the clock skew between islands must be shorter than a restart.
     """
-    return [
-        entry
-        for entry in entries
-        if not any(
-            entry.round > restart.restored and entry.time_s < restart.time_s for restart in restarts
-        )
-    ]
+    in_order = sorted(restarts, key=lambda restart: restart.time_s)
+    return [kept for entry in entries if (kept := _after_restarts(entry, in_order)) is not None]
+
+
+def _after_restarts(entry: Entry, restarts: Sequence[Restart]) -> Entry | None:
+    """Returns the entry, marked if its samples were skipped, or None if they were used again."""
+    counts_in = entry.round  # the first round whose data position includes its samples
+    for restart in restarts:
+        if entry.time_s < restart.time_s and counts_in > restart.restored:
+            last_round, created_s = restart.skipped or (0, 0.0)
+            if counts_in > last_round or entry.time_s > created_s:
+                return None
+            entry = replace(entry, skipped_s=entry.skipped_s or restart.time_s)
+            counts_in = restart.restored + 1
+    return entry
 
 
 def audit(
@@ -220,8 +239,12 @@ def audit(
     problems: list[str] = []
     rounds: dict[int, tuple[str, Entry]] = {}
     by_shard: dict[tuple[int, int], tuple[str, Entry]] = {}
+    skipped: dict[tuple[float, int], Entry] = {}
     for island, entries in journals.items():
         for entry in entries:
+            if entry.skipped_s:
+                skipped[entry.skipped_s, entry.round] = entry
+                continue
             # Peer ids and parameters differ between shard groups.
             first, known = by_shard.setdefault((entry.shard, entry.round), (island, entry))
             if (known.digest, known.used, known.read) != (entry.digest, entry.used, entry.read):
@@ -236,14 +259,15 @@ def audit(
     for number in range(1, max(rounds, default=0) + 1):
         if number not in rounds:
             problems.append(f"round {number}: nobody has it")
+    counted = [*(entry for _, entry in rounds.values()), *skipped.values()]
     if shards is not None:
         sizes = [shards] if isinstance(shards, int) else shards
-        entries = [entry for _, entry in rounds.values()]
-        return _audit_stream(entries, sizes, passes, left, problems)
+        result = _audit_stream(counted, sizes, passes, left, problems)
+        return replace(result, rounds=len(rounds), skipped_rounds=len(skipped))
     if samples is None:
         raise ValueError("audit needs samples, or shards of a stream")
     spans: dict[int, list[Span]] = {}
-    for _, entry in rounds.values():
+    for entry in counted:
         for begin, end in entry.spans:
             for data_epoch, span in _split_by_pass(begin, end, entry.data_epoch, samples):
                 spans.setdefault(data_epoch, []).append(span)
@@ -255,6 +279,7 @@ def audit(
         rounds=len(rounds),
         positions={data_epoch: count(used) for data_epoch, used in sorted(spans.items())},
         problems=tuple(problems),
+        skipped_rounds=len(skipped),
     )
 
 

@@ -41,6 +41,7 @@ from atoll.elastic.roster import LATE
 from atoll.elastic.routes import for_moves
 from atoll.elastic.stage_worker import StageWorker
 from atoll.errors import CheckpointError, MismatchError
+from atoll.watching.loss_curve import Curve
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -113,6 +114,7 @@ class WorkerCheckpoints:
         self._adapts, self._is_periodic, self._is_announced = adapts, True, False
         self._layout: Layout | None = None  # the one that `_last.places` and `_line` belong to
         self._line = ""
+        self.losses = Curve()
         self._partners: list[marks.Member] = []
         self._store: _WorkerStore | None = None
         self._floor = None if outer is None else -1
@@ -156,6 +158,7 @@ class WorkerCheckpoints:
             places=self._last.places,
             member=marks.Member(0, worker.name),
             partners=self._partners,
+            losses=tuple(self.losses.points),
             copy=partial(self._take_snapshot, worker, layout) if may_write else None,
             is_own_taken=True,
         )

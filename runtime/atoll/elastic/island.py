@@ -123,6 +123,8 @@ class ElasticIsland:
         tolerant: bool = False,
         observe: Callable[[Request], None] = lambda request: None,
     ) -> None:
+        if session.settings.min_members > 1:
+            raise MisuseError("min_members is not for elastic islands; use --min-islands")
         given = model if layers is None else list(layers)
         if given is None or not (model is None or layers is None):
             raise MisuseError("pass either a model or layers=")
@@ -292,6 +294,7 @@ class ElasticIsland:
                 raise
             finally:
                 if is_intact and self._checkpoints is not None and self.layout is not None:
+                    self._checkpoints.losses.add(self.step, self._loss, 0.0)
                     self._checkpoints.hold(self.member.worker, self.layout)
                     if ending.has_ended:
                         ending.last.store()

@@ -156,7 +156,7 @@ class Ready:
     """The sender has fetched the current shared state, or needs none, and can become a member."""
 
     round: int = 0
-    """The newest round that it has in memory or in a checkpoint."""
+    """The newest round that it has in memory or in a checkpoint, as `rollbacks.rank_of` counts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,6 +251,7 @@ class Report:
     notice_kind: str = ""
     notice: str = ""
     round_s: float = 0.0
+    stored: str = ""  # from a writer of checkpoints: `StoredRounds`, as JSON
     rounds_due: int = 0  # total rounds that the program will run; 0 if unknown
     refused: int = 0  # the sender's contributions that were dropped for not being finite
     delta_norm: float = float("nan")  # of the island's last Delta

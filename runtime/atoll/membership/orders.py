@@ -34,6 +34,19 @@ def steer(state: State, order: Order) -> None:
     state.dirty = True
     for peer in state.peers.values():
         state.send(peer, job.orders)
+    if order.kind == "rollback":
+        _end_all_islands(state, order)
+
+
+def _end_all_islands(state: State, order: Order) -> None:
+    """Leaves no holder of the state, so that the next view begins from a checkpoint."""
+    state.publish("steered", str(order), round=order.values["to"])
+    state.job.awaited = frozenset(island.name for island in state.member_islands())
+    text = f"the job goes back to round {order.values['to']}"
+    for peer in list(state.peers.values()):
+        state.depart(peer, Departure.STOPPED, text, expel=True)
+    state.views.broken |= bool(state.newest.view.members)
+    state.job.dormant = True
 
 
 def take_news(state: State, news: CourseNews) -> None:

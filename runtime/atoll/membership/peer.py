@@ -166,6 +166,11 @@ class PeerMachine:
         return self.peer in self.view.ids
 
     @property
+    def coming(self) -> tuple[PeerId, ...]:
+        """The members of the views that the engine has yet to install."""
+        return tuple(peer for install in self._pending.values() for peer in install.view.ids)
+
+    @property
     def coordinator(self) -> str:
         """The address of the coordinator currently in use."""
         return self._route.current

@@ -137,6 +137,8 @@ class State:
     @property
     def min_islands(self) -> int:
         """The number of islands that a first view needs. Dismissed islands are not waited for."""
+        if self.job.awaited and self.job.dormant:
+            return max(1, len(self.job.awaited - self.job.dismissed))
         gone = len(self.job.dismissed - self.islands.keys())
         return max(1, self.options.min_islands - gone)
 

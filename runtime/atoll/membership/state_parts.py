@@ -127,6 +127,8 @@ class JobPhase:
     stopping: str = ""
     dismissed: set[str] = field(default_factory=set)
     """Islands that an operator has removed permanently."""
+    awaited: frozenset[str] = frozenset()
+    """The members that a rollback has ended. The next view needs as many."""
     orders: Orders = field(default_factory=Orders)
     news: CourseNews | None = None
     """The newest that a member has sent, while the state of `news_epoch` lasts."""

@@ -11,9 +11,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-KINDS = ("set", "pause", "resume", "checkpoint")
+KINDS = ("set", "pause", "resume", "checkpoint", "rollback")
 KEPT_ORDERS = 64
 """The coordinator and the shared state each keep this many."""
+BELOW_FLOOR = "waiting for more islands"
+"""The work of a process begins with this while its job is below `min_members`."""
 PAUSED = "paused"
 """The work that a paused process names in its heartbeats."""
 

@@ -351,7 +351,7 @@ def _issue(
                 f"checkpoint or, without one, from {source.name}'s own weights"
             )
             state.publish("state_lost", text, peer=members[0].info)
-        state.job.dormant = False
+        state.job.dormant, state.job.awaited = False, frozenset()
     change.phase = Phase.INSTALL
     change.since_s = state.now_s
     change.waiting = {peer.id for peer in recipients}

@@ -230,7 +230,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "agreement")
+    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "agreement", "stored")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -252,6 +252,7 @@ class Report(_message.Message):
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     DELTA_NORM_FIELD_NUMBER: _ClassVar[int]
     AGREEMENT_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
     round: int
     loss: float
     tokens: int
@@ -273,7 +274,8 @@ class Report(_message.Message):
     refused: int
     delta_norm: float
     agreement: float
-    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., agreement: _Optional[float] = ...) -> None: ...
+    stored: str
+    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ...) -> None: ...
 
 class LinkFigures(_message.Message):
     __slots__ = ("peer_id", "rate_bytes_per_s", "rtt_s")
@@ -817,16 +819,18 @@ class EndLogs(_message.Message):
     def __init__(self, request: _Optional[int] = ...) -> None: ...
 
 class LauncherCommand(_message.Message):
-    __slots__ = ("read", "end", "dismiss", "restart")
+    __slots__ = ("read", "end", "dismiss", "restart", "roll_back")
     READ_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     DISMISS_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
+    ROLL_BACK_FIELD_NUMBER: _ClassVar[int]
     read: ReadLogs
     end: EndLogs
     dismiss: str
     restart: str
-    def __init__(self, read: _Optional[_Union[ReadLogs, _Mapping]] = ..., end: _Optional[_Union[EndLogs, _Mapping]] = ..., dismiss: _Optional[str] = ..., restart: _Optional[str] = ...) -> None: ...
+    roll_back: str
+    def __init__(self, read: _Optional[_Union[ReadLogs, _Mapping]] = ..., end: _Optional[_Union[EndLogs, _Mapping]] = ..., dismiss: _Optional[str] = ..., restart: _Optional[str] = ..., roll_back: _Optional[str] = ...) -> None: ...
 
 class ShowLinksRequest(_message.Message):
     __slots__ = ("measure",)

@@ -132,6 +132,7 @@ class FaultTolerantOptimizer:
         Raises Expelled, SessionClosed, MismatchError, DeadlineExceeded or OpAborted. The parameters
         and the step count are then unchanged.
         """
+        self._session.between_steps()
         if not self._ddp.complete():
             self._serve()
             return False

@@ -27,6 +27,7 @@ from atoll.membership.messages import Departure
 from atoll.session.client import identity_of, make_client
 from atoll.session.data_calls import DataCalls, DataRequest
 from atoll.session.ending import Ending
+from atoll.session.floor import Floor
 from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, is_success
 from atoll.session.metrics import IslandMetrics
 from atoll.session.progress import AttachedMethod, MethodState, Progress
@@ -129,8 +130,10 @@ class Session(CollectiveCalls):
         self._reporter = Reporter(self._client.report)
         self._ending = Ending(settings, self.island, self._client)
         self._checkpoints = IslandCheckpoints(
-            settings, self._client.membership, self._ending, self.activity, self._reporter.notice
+            settings, self._client.membership, self._ending, self.activity, self._reporter
         )
+        least = 1 if settings.coordinator is None else settings.min_members
+        self._floor = Floor(least, self._client, self.activity)
         self._collectives: Collectives | None = None
         self._metrics: IslandMetrics | None = None
         self._state: StateSync | None = None
@@ -291,14 +294,20 @@ class Session(CollectiveCalls):
         """Records that a step has committed in view `epoch`, and saves a checkpoint if due."""
         self._checkpoints.begin(self._close_at_exit)
         self._checkpoints.round_over(epoch)
+        self._floor.round_over(epoch)
 
     def changing_state(self) -> contextlib.AbstractContextManager[None]:
         """Encloses an update of the state in place and its `step_over`. Used by replicas."""
         return self._ending.last.changing()
 
     def between_steps(self) -> None:
-        """Lets a checkpoint take the inner optimizer's state. Used by training methods."""
+        """Lets a checkpoint take the inner optimizer's state, and waits while the job is below
+        `min_members`. Used by training methods."""
         self._checkpoints.between_steps()
+        self._floor.wait(
+            save=lambda: self._checkpoints.save(is_interrupted=True),
+            serve=lambda: None if self._tracker is None else self._tracker.serve(),
+        )
 
     def save(self) -> None:
         """Starts a checkpoint of the last committed round or step, in the background.
@@ -546,7 +555,7 @@ class Session(CollectiveCalls):
                 extent=None if method is None else extent_of(method.ledger, method.stream.sources),
             )
         )
-        self._checkpoints.round_over(epoch)
+        self.step_over(epoch)
 
     # --- shutdown ---------------------------------------------------------------------------------
 
@@ -601,6 +610,8 @@ class Session(CollectiveCalls):
                 "torch.nn.ModuleDict with any of their optimizers, and name the others in keep="
             )
         self.report(phase="syncing")
+        # The operators' orders precede the first list of peers.
+        self._client.wait(lambda membership: bool(membership.peers), self.settings.form_timeout_s)
 
     def _mark_entered(self) -> None:
         self._has_state = self._entered = True
@@ -701,8 +712,10 @@ class Session(CollectiveCalls):
         has_restored = self._checkpoints.restore(method)
         # A state from `resume_from` makes later rounds void too. One entry per island is enough.
         if (has_restored or method.round) and self.shard == 0:
-            restored = method.round
-            self._journal(Restart(time_s=time.time(), restored=restored, epoch=self.view.epoch))
+            restart = Restart(time_s=time.time(), restored=method.round, epoch=self.view.epoch)
+            if (skipped := self._checkpoints.skipped) is not None:
+                restart = replace(restart, skipped=(skipped.round, skipped.created_s))
+            self._journal(restart)
         return has_restored
 
     def _raw_ops(self) -> Collectives:

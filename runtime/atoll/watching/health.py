@@ -20,6 +20,7 @@ from atoll.watching import judge
 from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.history import compute_and_wait_s
 from atoll.watching.learning import Learning
+from atoll.watching.loss_curve import Rise
 from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
 
@@ -74,6 +75,11 @@ class Health:
         """For each island: its round, its count of refused contributions, and when they began."""
         self._troubles: dict[str, float] = {}
         self._learning = Learning()
+
+    @property
+    def rise(self) -> Rise | None:
+        """The rise that the job's loss is in, as of the verdict."""
+        return self._facts.learning.rise
 
     # --- inputs -----------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from shlex import quote
 
+from atoll.membership.steering import BELOW_FLOOR
 from atoll.watching.facts import JobFacts
 from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
@@ -98,6 +99,19 @@ def checkpoints(facts: JobFacts) -> Iterator[Finding]:
             )
 
 
+def below_floor(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that the job waits because it has too few members."""
+    works = [island.work for island in facts.members if island.work.startswith(BELOW_FLOOR)]
+    if works:
+        yield Finding(
+            kind="floor",
+            level=Level.ALARM,
+            text=f"The job is {works[0]}",
+            since_s=facts.moved_s,
+            advice="add one with atoll run --join, or resume with a lower ATOLL_MIN_MEMBERS",
+        )
+
+
 def troubles(facts: JobFacts) -> Iterator[Finding]:
     """Reports the problems that launchers have found on their machines."""
     for text, since_s in facts.troubles.items():
@@ -144,6 +158,7 @@ RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
     state_lost,
     not_finite,
     checkpoints,
+    below_floor,
     troubles,
     certificates,
 )

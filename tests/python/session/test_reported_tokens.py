@@ -26,7 +26,7 @@ def test_processes_of_an_island_report_its_tokens_together(shards):
         _metrics=None,
         _method=None,
         _journal=lambda entry: None,
-        _checkpoints=SimpleNamespace(round_over=lambda epoch: None),
+        step_over=lambda epoch: None,
     )
     for _ in range(shards):
         Session.round_over(

@@ -1,0 +1,61 @@
+"""Makes a job save and wait while it has fewer islands than `min_members`.
+
+The members of the last committed round decide, so all processes wait in the same step. Each island
+that arrives lets training go on until a round has included it, since it cannot enter otherwise.
+
+Thread: the user's, except that `round_over` runs wherever rounds end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from atoll import errors
+from atoll.membership.steering import BELOW_FLOOR
+
+if TYPE_CHECKING:
+    from atoll.activity import Activity
+    from atoll.control.membership import Membership
+    from atoll.membership.messages import PeerId
+    from atoll.session.client import Client
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.05
+
+
+class Floor:
+    """One process's side of the floor."""
+
+    def __init__(self, least: int, client: Client, activity: Activity) -> None:
+        self._least, self._client, self._activity = least, client, activity
+        self._members: frozenset[PeerId] | None = None  # None before the first round
+
+    def round_over(self, epoch: int) -> None:
+        membership = self._client.membership()
+        self._members = frozenset(membership.history.get(epoch, membership.view).ids)
+
+    def wait(self, save: Callable[[], None], serve: Callable[[], None]) -> None:
+        """Returns when training may go on. Raises the error that ends the session meanwhile."""
+        members = self._members
+        if members is None or len(members) >= self._least:
+            return
+
+        def may_go_on(membership: Membership) -> bool:
+            return bool(membership.draining or {*membership.view.ids, *membership.coming} - members)
+
+        if may_go_on(self._client.membership()):
+            return
+        work = f"{BELOW_FLOOR}: {len(members)} of {self._least} are here"
+        logger.warning("%s (ATOLL_MIN_MEMBERS)", work)
+        save()
+        with self._activity.working(work, math.inf):
+            while True:
+                with contextlib.suppress(errors.DeadlineExceeded):
+                    self._client.wait(may_go_on, _POLL_S)
+                    return
+                serve()
