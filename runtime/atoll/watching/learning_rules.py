@@ -18,7 +18,7 @@ def loss_rise(facts: JobFacts) -> Iterator[Finding]:
     if (rise := facts.learning.rise) is None:
         return
     verb = "jumped in" if rise.is_sudden else "has been rising since"
-    advice = f"lower the learning rate, and resume from before round {rise.began.round}"
+    advice = f"atoll rollback {JOB}--skip-data  # to before round {rise.began.round}"
     yield Finding(
         kind="spike" if rise.is_sudden else "rising",
         level=Level.ALARM if rise.is_ruin else Level.NOTE if rise.has_settled else Level.WARNING,
