@@ -232,15 +232,17 @@ REPRODUCE := reproduce-diloco reproduce-streaming reproduce-noloco reproduce-spa
     reproduce-eager reproduce-churn reproduce-lgreco
 .PHONY: reproduce $(REPRODUCE)
 
-$(REPRODUCE): reproduce-%: install
-	@$(BIN)/python bench/python/reproduce/run.py $* $(REPRODUCE_ARGS)
+arms_churn := auto auto-churn
 
-reproduce: install  ## train for docs/results.md (reproduce-noloco: a part; REPRODUCE_ARGS="--jobs 8")
-	@$(BIN)/python bench/python/reproduce/run.py all $(REPRODUCE_ARGS)
+$(REPRODUCE): reproduce-%: install
+	@$(BIN)/python bench/python/reproduce/study.py $(REPRODUCE_ARGS) --arms data-parallel $(or $(arms_$*),$*)
+
+reproduce: install  ## train for docs/results.md (reproduce-noloco: a part; REPRODUCE_ARGS="medium --jobs 2")
+	@$(BIN)/python bench/python/reproduce/study.py $(REPRODUCE_ARGS)
 
 .PHONY: study
-study: install  ## compare methods in real jobs (STUDY_ARGS="large --text linux-source.tar.xz", "inner" or "smoke")
-	@$(BIN)/python bench/python/reproduce/jobs/study.py $(STUDY_ARGS)
+study: install  ## compare methods in real jobs (STUDY_ARGS="medium", "large", "full", "lora" or "smoke")
+	@$(BIN)/python bench/python/reproduce/study.py $(STUDY_ARGS)
 
 proto: $(deps_stamp)  ## generate runtime/atoll/pb from proto/
 	@echo "==> generating runtime/atoll/pb"
