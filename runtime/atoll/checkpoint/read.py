@@ -120,7 +120,7 @@ def listed(storage: Storage, listing: Callable[[], T]) -> T:
     except OSError as error:
         raise CheckpointError(
             f"{storage.url}: the checkpoints cannot be listed: {_reason(error)}; nothing was "
-            "started, so that the job does not begin anew by mistake"
+            "started, so that the job does not start from scratch by mistake"
         ) from error
 
 

@@ -327,7 +327,10 @@ class OuterState:
         """Raises MismatchError if the identity in a manifest's values differs from this state's."""
         theirs = values.get("identity")
         if not isinstance(theirs, dict):
-            raise MismatchError("the job's shared state does not say what it belongs to")
+            raise MismatchError(
+                "the job's shared state does not name its model and method; run the same script "
+                "on all islands"
+            )
         for key in self._identity | theirs:
             if theirs.get(key) != (mine := self._identity.get(key)):
                 raise MismatchError(
@@ -421,7 +424,11 @@ class OuterState:
                 if region not in taken:
                     self._free[record.fragment].append(self._buffer_in(region))
         except (OSError, RuntimeError) as error:  # an accelerator may refuse such memory
-            logger.warning("the state of this process will not outlive it: %s", error)
+            logger.warning(
+                "cannot keep the state in memory across restarts, so a restart will fetch all of "
+                "it: %s",
+                error,
+            )
             self._inherited, self._free, self._memory = [], [[] for _ in self._numels], None
         else:
             self._inherited_digests = [record.digest for record in memory.current]
@@ -453,7 +460,11 @@ class OuterState:
             try:
                 return self._buffer_in(self._memory.add(fragment))
             except (OSError, RuntimeError) as error:
-                logger.warning("the state of this process will not outlive it: %s", error)
+                logger.warning(
+                    "cannot keep the state in memory across restarts, so a restart will fetch "
+                    "all of it: %s",
+                    error,
+                )
                 self._memory = None
         return StateBuffer(tensors=self._zeros(fragment, self._device))
 

@@ -330,7 +330,7 @@ class SharedOuter:
             step=self._replay_step,
         )
         if replayed:
-            logger.info("took %d steps again that were missed, of %d bytes", replayed, nbytes)
+            logger.info("replayed %d missed outer steps from %d bytes", replayed, nbytes)
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
         self._adopt_defaults(manifest.values)
@@ -472,7 +472,9 @@ class SharedOuter:
     def restored(self, values: dict[str, Any]) -> None:
         """Adopts the filled targets as the current state. The caller calls `seed` next."""
         if self.kept_sync is not None and self._restored is None:
-            logger.warning("the checkpoint has nothing of what is kept, which begins anew")
+            logger.warning(
+                "the checkpoint has no state for the objects in keep=, so they start fresh"
+            )
         if self._undivided is not None:
             for group, targets in self._groups(self._receive_buffers()).items():
                 if group in self._undivided:

@@ -92,7 +92,7 @@ def snapshot_from(values: Mapping[str, Any], data: torch.Tensor | None = None) -
             data=data,
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise errors.MismatchError(f"this is not what an island keeps: {error!r}") from None
+        raise errors.MismatchError(f"keep: the received state is malformed: {error!r}") from None
 
 
 class KeptObjects:
@@ -184,7 +184,8 @@ class KeptObjects:
         missing = [name for name in chosen if name not in (*kept.objects, *kept.left_out)]
         if missing:
             logger.warning(
-                "the job keeps nothing by the name of %s, which begins anew here",
+                "keep: the job has no state named %s, so it starts fresh here; use the same "
+                "names on all islands",
                 ", ".join(missing),
             )
         for name in chosen:
@@ -195,8 +196,8 @@ class KeptObjects:
                     self._objects[name].load(state, stream)
                 except LOAD_ERRORS as error:
                     raise errors.MismatchError(
-                        f"keep: {name} does not take the state that the job has of it ({error}); "
-                        "make it with the same settings on all islands"
+                        f"keep: {name} cannot load the job's state ({error}); make it with the "
+                        "same settings on all islands"
                     ) from None
         if any(self._objects[name].sets_rate and name in kept.objects for name in chosen):
             numbers = unpacked(kept.numbers, kept.data)
