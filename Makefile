@@ -36,7 +36,7 @@ core_stamp := $(STAMPS)/package-$(shell { printf '%s\n' $(packages); } | sha256s
 # The demo needs only the core; everything else also needs the tools.
 package_stamp := $(core_stamp) $(deps_stamp)
 
-.PHONY: wheel docs bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
+.PHONY: wheel docs bench-callbacks bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -157,6 +157,9 @@ bench-tokens: install  ## how fast islands read token files, and what it costs (
 
 bench-uplinks: install  ## how much faster several slow state holders are than one; needs root (UPLINKS_ARGS="--mib 48")
 	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/state/uplinks.py $(UPLINKS_ARGS)
+
+bench-callbacks: install  ## what atoll adds to a trainer's step (CALLBACKS_ARGS="--runs 10")
+	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/callbacks.py $(CALLBACKS_ARGS)
 
 bench-shards: install  ## what a stream costs a round, by the number of its shards (SHARDS_ARGS="--shards 1000 10000")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/stream_rounds.py $(SHARDS_ARGS)
@@ -322,25 +325,8 @@ streams: $(package_stamp)
 test-streams: streams  ## token files, also Parquet and in an object store; installs what these need (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/streams $(PYTEST_ARGS)
 
-# A constraint keeps pip from replacing the installed torch.
-test-trainers: $(package_stamp)  ## callbacks for other libraries' trainers; installs them first (PYTEST_ARGS)
-	@echo "==> installing the libraries of atoll[trainers]"
-	@$(BIN)/python -c 'import torch; print("torch==" + torch.__version__.split("+")[0])' > $(STAMPS)/torch.txt
-	@$(BIN)/python -c "$$LIST_TRAINERS" > $(STAMPS)/trainers.txt
-	@$(PIP) install -c $(STAMPS)/torch.txt -r $(STAMPS)/trainers.txt
-	@TRAINER_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers $(PYTEST_ARGS)
-
-.PHONY: test-finetune
-test-finetune: $(package_stamp)  ## docs/finetune.md on two sites, beside plain training; downloads a model of 135 M parameters
-	@$(BIN)/python tests/python/examples/finetune_sites.py
-
-define LIST_TRAINERS
-import tomllib
-import torch
-extras = tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]
-print(*extras["trainers"], *(extras["torchtitan"] if torch.cuda.is_available() else []), sep="\n")
-endef
-export LIST_TRAINERS
+test-trainers: $(package_stamp)  ## only the tests of other libraries' trainers (PYTEST_ARGS)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers $(PYTEST_ARGS)
 
 # $(call sanitized,folder,before ctest): what a sanitizer reports fails the run, whatever its test does,
 # also when CTEST_ARGS give a test another try.
