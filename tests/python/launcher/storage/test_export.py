@@ -30,6 +30,19 @@ def model_folder(path: Path, tensors: dict[str, torch.Tensor]) -> Path:
     return path
 
 
+def test_torchs_distributed_loader_reads_an_export(tmp_path, run_cli):
+    import torch.distributed.checkpoint as dcp
+
+    save(open_storage(str(tmp_path / "run")), 10)
+    assert run_cli("export", tmp_path / "run", "--to", tmp_path / "out")[0] == 0
+    expected = groups(10)["parameters"]
+    state = {name: torch.zeros_like(tensor) for name, tensor in expected.items()}
+    dcp.load(
+        state, storage_reader=dcp.HuggingFaceStorageReader(str(tmp_path / "out")), no_dist=True
+    )
+    torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
 def test_the_named_or_newest_intact_checkpoint_is_exported(tmp_path, run_cli):
     run = tmp_path / "run"
     names = [save(open_storage(str(run)), round_).name for round_ in (10, 20, 30)]
