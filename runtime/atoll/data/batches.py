@@ -226,14 +226,9 @@ def _open_ledger(source: Source) -> None:
     source.begin()
     job_plan = method.ledger.plan
     if job_plan is not None:
-        is_rebatched = method.ledger.is_resized and differ_in_batches_only(
-            arguments_of(mine), arguments_of(job_plan)
-        )
         if job_plan.is_stored and job_plan.same_order(mine):
             log_changes(arguments_of(job_plan), arguments_of(mine))
-        elif not (
-            is_rebatched or _is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)
-        ):
+        elif not (_is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)):
             check_plan(mine, job_plan)
             method.open_ledger(job_plan)  # Another shard group of this process may not have it yet.
             return
@@ -301,11 +296,6 @@ def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str,
     is_same_step = len({one["batch_size"] * one["accumulate"] for one in (mine, theirs)}) == 1
     free = ("batch_size", "accumulate") if is_same_step else ()
     return {k: (mine[k], theirs[k]) for k in mine if mine[k] != theirs[k] and k not in free}
-
-
-def differ_in_batches_only(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
-    """Returns whether the steps have another size, and all else is equal."""
-    return set() < differences(mine, theirs).keys() <= {"batch_size", "accumulate", "processes"}
 
 
 def arguments_of(plan: Plan) -> dict[str, object]:

@@ -78,8 +78,6 @@ class Ledger:
     content: str = ""
     """A summary of the data that all members share (`atoll.data.content`)."""
     roster: rosters.Roster | None = None
-    is_resized: bool = False
-    """Whether the job has just resumed with islands of another size, which may change batches."""
 
 
 def count(spans: Iterable[Span]) -> int:
@@ -136,7 +134,7 @@ def opened(ledger: Ledger, plan: Plan) -> Ledger:
     pool: Spans = ((0, plan.samples),)
     if ledger.plan is not None and ledger.plan.same_order(plan):
         pool = _unused(ledger)
-    fresh = replace(ledger, plan=plan, pool=pool, shares=(), ahead=(), late=(), is_resized=False)
+    fresh = replace(ledger, plan=plan, pool=pool, shares=(), ahead=(), late=())
     return assigned(fresh, [share.peer for share in ledger.shares])
 
 
@@ -346,7 +344,6 @@ def settled(
         share_epoch=ledger.ahead_epoch if ledger.ahead else ledger.epoch,
         ahead=(),
         late=kept,
-        is_resized=ledger.is_resized and not used,
     )
     outstanding = any(share.spans for share in (*after.shares, *kept))
     plan = ledger.plan
@@ -402,7 +399,6 @@ def to_json(ledger: Ledger) -> dict[str, Any]:
         "late": _shares_to_json(ledger.late),
         **({"steps": list(ledger.steps)} if any(ledger.steps) else {}),
         **({"content": ledger.content} if ledger.content else {}),
-        **({"is_resized": True} if ledger.is_resized else {}),
         **({"roster": rosters.to_json(ledger.roster)} if ledger.roster else {}),
     }
 
@@ -442,7 +438,6 @@ def from_json(value: Mapping[str, Any]) -> Ledger:
         at_once=bool(value.get("at_once", False)),
         late=_shares_from_json(value.get("late", ())),
         steps=tuple(map(int, value.get("steps", (0, 0)))),
-        is_resized="is_resized" in value,
         content=str(value.get("content", "")),
         roster=rosters.from_json(value["roster"]) if "roster" in value else None,
     )

@@ -105,5 +105,5 @@ def resized_data(values: Mapping[str, Any], size: Fraction) -> dict[str, Any]:
         source | {"plan": source["plan"] | {"processes": processes(source["plan"]["processes"])}}
         for source in values.get("stream", ())
     ]
-    ledger = replace(ledger, plan=plan, roster=roster, is_resized="blocks" not in values)
+    ledger = replace(ledger, plan=plan, roster=roster)
     return changed | {"ledger": ledgers.to_json(ledger)}

@@ -52,7 +52,7 @@ def outliers(facts: JobFacts) -> Iterator[Finding]:
         is_removed = incident.island not in members and bool(known and known.state == "refused")
         is_recent = facts.now_s - incident.at_s < OUTLIER_WARNING_S
         yield Finding(
-            kind="outlier",
+            kind="removed" if is_removed else "outlier",
             level=Level.WARNING if is_recent or is_removed else Level.NOTE,
             text=f"{incident.island} was {'removed' if is_removed else 'left out'} at "
             f"{time_tag(incident.at_s)}: {incident.text}",

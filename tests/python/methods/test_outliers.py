@@ -33,6 +33,7 @@ OTHERS = {
     "streaming quorum": method("StreamingDiLoCo", fragments=3, quorum=2),
     "quorum": method("DiLoCo", quorum=2),
     "sparse": method("SparseLoCo"),
+    "auto": method("Auto"),
 }
 
 

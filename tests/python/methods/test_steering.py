@@ -3,9 +3,9 @@
 import json
 
 import pytest
+import test_course
 import torch
 from churn import STEPS, Job, method, run_job
-from test_course import METHODS
 
 import atoll
 from atoll.errors import JobStopped, MisuseError
@@ -16,6 +16,12 @@ from atoll_launcher.operating.steering import parse_words
 from launched import until
 
 pytestmark = pytest.mark.processes
+
+METHODS = {
+    **test_course.METHODS,
+    "straggler": method("DiLoCo", straggler_s=5.0),
+    "auto": atoll.Auto,
+}
 
 
 def address_of(job):
@@ -42,14 +48,14 @@ def until_paused(*islands):
     until(lambda: all(map(is_paused, islands)), "the pause")
 
 
-@pytest.mark.parametrize("name", [*METHODS, "straggler"])
+@pytest.mark.parametrize("name", METHODS)
 def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
     def on_step(job, island, round_, step):
         pause_soon(job, island, round_, step)
         if island.name == "b" and len(island.session.orders.orders) == 3:
             island.die()
 
-    make = METHODS.get(name, method("DiLoCo", straggler_s=5.0))
+    make = METHODS[name]
     with Job(make, rounds=12, founders=2, on_step=on_step) as job:
         until_paused(*job.islands)
         steps = [len(island.sums) for island in job.islands]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
-from atoll.data.batches import ADVICE, differ_in_batches_only, differences, log_changes
+from atoll.data.batches import ADVICE, differences, log_changes
 from atoll.data.shards import ledger as ledgers
 from atoll.data.shards.reader import StreamReader
 from atoll.data.tokens import tokens_of
@@ -123,19 +123,12 @@ def open_stream(source: StreamSource) -> None:
     if len(mine) == len(job_plans) and all(map(_may_replace, mine, job_plans)):
         for own, stored in zip(mine, job_plans, strict=True):
             log_changes(arguments_of(stored), arguments_of(own))
-        method.open_stream(mine)
-        method.open_stream(source.compare(mine, job_plans) or mine)
-        return
-    if _fit(mine, job_plans):
+    elif _fit(mine, job_plans):
         method.open_stream(job_plans)  # Another shard group of this process may not have them yet.
         return
-    is_rebatched = (
-        method.ledger.is_resized
-        and len(mine) == len(job_plans)
-        and all(map(differ_in_batches_only, map(arguments_of, mine), map(arguments_of, job_plans)))
-    )
-    at_start = all(map(ledgers.at_start, method.stream.sources))
-    if job_plans and not (is_rebatched or (at_start and _switches_stream(source, job_plans))):
+    elif job_plans and not (
+        all(map(ledgers.at_start, method.stream.sources)) and _switches_stream(source, job_plans)
+    ):
         check_plans(mine, job_plans)
     method.open_stream(mine)
     method.open_stream(source.compare(mine, job_plans) or mine)
@@ -147,7 +140,7 @@ def _fit(mine: Plans, theirs: Plans) -> bool:
 
 
 def _may_replace(own: ShardPlan, stored: ShardPlan) -> bool:
-    return stored.is_stored and own.same_order(stored) and own.processes == stored.processes
+    return stored.is_stored and own.same_order(stored)
 
 
 def _switches_stream(source: StreamSource, job_plans: Plans) -> bool:
