@@ -56,6 +56,8 @@ PAGES = {
         "Methods",
         (
             "atoll.Method",
+            "atoll.Auto",
+            "atoll.Progress",
             "atoll.DiLoCo",
             "atoll.StreamingDiLoCo",
             "atoll.Quorum",

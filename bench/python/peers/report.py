@@ -1,4 +1,4 @@
-"""Builds docs/results/peers/page.md, a part of docs/results.md, from the output of `compare.py`.
+"""Builds docs/results/peers/page.md from the output of `compare.py`.
 
 .venv/bin/python bench/python/peers/report.py
 """

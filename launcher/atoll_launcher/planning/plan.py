@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import math
 import sys
+from dataclasses import asdict
 
+from atoll.methods.auto.decisions import describe
 from atoll.planning.job import accelerator_bytes_per_param
+from atoll.planning.loss_cost import hours_to_equal_loss, loss_cost
 from atoll.planning.network import Network
 from atoll.planning.predict import Prediction, enough_overlap, needed_gbit, predict, recommended
 from atoll.planning.regions import warnings
 from atoll.planning.traffic import Wires
 from atoll_launcher import exit_codes
+from atoll_launcher.planning.automatic import predict_auto
 from atoll_launcher.planning.request import Options, PlanRequest, parse_request
 from atoll_launcher.watch.plain import count, scaled, scaled_bytes
 from atoll_launcher.watch.table import plain_console
@@ -38,6 +42,14 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
         device: job.params * accelerator_bytes_per_param(choice, job, outer_device=device == "cuda")
         for device in ("cpu", "cuda")
     }
+    auto = predict_auto(job, wires)
+    costs = {
+        method: loss_cost(method, islands=request.network.islands, rounds=job.steps / one.every)
+        for method, one in request.choices.items()
+    } | {"auto": auto.loss_cost}
+    hours = {method: one.hours for method, one in predictions.items()} | {"auto": auto.hours}
+    equal = {method: hours_to_equal_loss(hours[method], cost) for method, cost in costs.items()}
+    soonest = min(equal, key=equal.__getitem__)
     if as_json:
         value: dict[str, object] = {
             **as_object(predictions[shown]),
@@ -45,6 +57,10 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
             "steps": request.job.steps,
             "recommended": best,
             "reason": why,
+            "auto": asdict(auto),
+            "loss_cost": costs,
+            "hours_to_equal_loss": equal,
+            "soonest": soonest,
             "accelerator_bytes": on_accelerator,
             "warnings": cautions,
             "methods": {
@@ -67,7 +83,14 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
         f'{scaled_bytes(on_accelerator["cpu"])}; with outer_device="cuda" '
         f"{scaled_bytes(on_accelerator['cuda'])}"
     )
-    print(f"\nrecommended: {best}; {why}")
+    print(f"\nby utilization alone: {best}; {why}")
+    print(
+        f"\nauto: {describe(auto.settings)}; {100 * auto.compute_utilization:.1f} % computing, "
+        f"{auto.hours:,.4g} hours, {scaled_bytes(auto.sent_bytes)} sent in all\n"
+    )
+    rows = [["", name, f"{100 * costs[name]:+.1f} %", f"{equal[name]:,.4g}"] for name in equal]
+    plain_console().print(_table(["", "method", "estimated loss", "hours to equal loss"], rows))
+    print(f"\nrecommended: {soonest}; it reaches data parallelism's loss soonest")
     for caution in cautions:
         print(f"atoll: warning: {caution}", file=sys.stderr)
     return exit_codes.OK

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from auto_rehearsal import rehearse
 from churn import Model, churn_at, run_job
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,7 +15,6 @@ from hypothesis import strategies as st
 import atoll
 from atoll.errors import MisuseError
 from atoll.methods.auto import decisions, recipe
-from atoll.methods.auto.forecast import rehearse
 from atoll.methods.auto.policy import AutoPolicy
 from atoll.methods.course.settings import check
 from atoll.methods.stability import largest_stable_lr

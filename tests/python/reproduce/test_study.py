@@ -1,30 +1,27 @@
-"""Runs the study of real jobs end to end, from a text archive to the table of results."""
+"""The study of quality runs real jobs, and skips those that it has run."""
 
 import json
-import tarfile
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-import forked
-
-SCRIPT = Path(__file__).resolve().parents[3] / "bench/python/reproduce/jobs/study.py"
+STUDY = Path(__file__).parents[3] / "bench/python/reproduce/study.py"
 
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_recipes_learn_from_the_same_samples(tmp_path):
-    (tmp_path / "a.c").write_text("".join(f"x[{n % 7}] = {n % 5};\n" for n in range(2000)))
-    with tarfile.open(tmp_path / "text.tar.gz", "w:gz") as archive:
-        archive.add(tmp_path / "a.c", "a.c")
-    recipes = ["data-parallel", "quorum", "diloco-aro"]
-    command = [SCRIPT, "smoke", "--islands", "2", "--recipes", *recipes]
-    run = forked.run([*command, "--text", archive.name, "--out", tmp_path], timeout=280)
-    assert run.returncode == 0, run.stdout + run.stderr
-    common = json.loads(next(tmp_path.glob("common-*.json")).read_text())
-    for recipe in recipes:
-        result = json.loads(next(tmp_path.glob(f"{recipe}-*.json")).read_text())
-        assert sum(result["samples"]) == 24 * 16
-        assert min(loss for _, loss in result["curve"]) < common["curve"][-1][1] - 0.2
-        assert f"| {result['curve'][-1][1]:.4f} |" in (tmp_path / "results.md").read_text()
-    assert (tmp_path / "loss.png").stat().st_size
+def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
+    page = tmp_path / "results.md"
+    page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n")
+    command = [sys.executable, STUDY, "smoke", "--out", tmp_path / "results", "--cache", tmp_path]
+    for more in (["--arms", "data-parallel"], []):
+        done = subprocess.run([*command, *more], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+    plain, auto = map(json.loads, (tmp_path / "results/smoke.jsonl").read_text().splitlines())
+    tokens, sent, loss = auto["curve"][-1]
+    assert 60 * 16 * 16 == plain["curve"][-1][0] <= tokens < 61 * 16 * 16
+    assert loss < 0.7 * auto["curve"][0][2]
+    assert 0 < sent < 60 * 2 * auto["parameters"] / 25
+    assert "| auto-2 |" in page.read_text()

@@ -157,6 +157,16 @@ def test_json_covers_the_chosen_method_and_all_others(run_cli):
     assert value["methods"]["diloco"]["codec"] == "fp32"
 
 
+def test_the_cost_in_loss_is_weighed_against_time(run_cli):
+    slow = planned(run_cli, *LINES)
+    assert slow["methods"]["sparseloco"]["hours"] < 1.3 * slow["auto"]["hours"]
+    assert slow["soonest"] == "auto"
+    chosen = slow["auto"]["settings"]
+    assert (chosen["codec"], chosen["sync_every"]) == ("two_bit", 3 * chosen["delay_steps"])
+    fast = planned(run_cli, "--params", "1e6", "--islands", "4", "--link", "10tbit,0ms")
+    assert (fast["soonest"], fast["auto"]["settings"]["sync_every"]) == ("data-parallel", 1)
+
+
 def test_a_fitted_width_gives_the_published_model(run_cli):
     """Reproduces the rate at which the published table reaches 90 % utilization."""
     model = ["--params", "1e9", "--step-s", "0.1", "--method", "streaming", "--overlap", "0"]

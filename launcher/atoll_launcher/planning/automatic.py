@@ -1,0 +1,60 @@
+"""Predicts what `atoll.Auto` will choose on a network, by its own rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from statistics import fmean
+
+from atoll.methods.auto import recipe
+from atoll.methods.course.settings import Settings
+from atoll.planning.job import Job, MethodChoice
+from atoll.planning.loss_cost import loss_cost
+from atoll.planning.traffic import Wires
+
+_MOMENTS = 200
+"""The rules are evaluated at this many evenly spaced moments of the run."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AutoPrediction:
+    """`settings` are those in the middle of the run, and `sent_bytes` an island's in all of it."""
+
+    settings: Settings
+    compute_utilization: float
+    hours: float
+    sent_bytes: float
+    loss_cost: float
+
+
+def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
+    """Predicts the whole run. Slow islands take fewer steps, and the others make up for them."""
+    network = wires.network
+    step_s = float(network.step_s.min())
+    steps = job.steps / float((step_s / network.step_s).mean())
+    for codec in (recipe.FINE, recipe.COARSE):
+        choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
+        traffic = wires.traffic(choice, job.params)
+        cost = float(traffic.busy_s + traffic.latency_s) / step_s
+        moments = [
+            recipe.Situation(
+                islands=network.islands,
+                step=int(steps * (at + 0.5) / _MOMENTS),
+                total_steps=steps,
+                exchange_steps=cost,
+            )
+            for at in range(_MOMENTS)
+        ]
+        if recipe.affords_every_step(moments[0]):
+            break
+    chosen = [recipe.choose(now, {"codec": codec}) for now in moments]
+    rounds = steps * fmean(1 / one["sync_every"] for one in chosen)
+    waiting = fmean(max(0, cost - one["delay_steps"]) / one["sync_every"] for one in chosen)
+    # A result that arrives d steps late costs as much as rounds that are 2 d steps longer.
+    fresh = steps * fmean(1 / (one["sync_every"] + 2 * one["delay_steps"]) for one in chosen)
+    return AutoPrediction(
+        settings=chosen[_MOMENTS // 2],
+        compute_utilization=1 / (1 + waiting),
+        hours=steps * step_s * (1 + waiting) / 3600,
+        sent_bytes=rounds * traffic.sent_bytes,
+        loss_cost=loss_cost("auto", islands=network.islands, rounds=fresh),
+    )
