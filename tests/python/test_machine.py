@@ -1,6 +1,8 @@
 """Cores and memory within the limits of cgroups."""
 
 import os
+import re
+from pathlib import Path
 
 import pytest
 
@@ -40,3 +42,10 @@ def test_cores(membership, files, cores, tmp_path, monkeypatch):
 def test_memory(limit, expected, tmp_path):
     files = {"memory.max": limit, "memory.stat": "anon 1000\nfile 3000\nshmem 500"}
     assert memory_bytes(machine(tmp_path, "0::/", files)) == expected
+
+
+def test_no_call_is_used_that_condas_python_lacks():
+    root = Path(__file__).parents[2]
+    sources = [*root.glob("runtime/**/*.py"), *root.glob("launcher/**/*.py")]
+    lacking = re.compile(r"\bos\.(memfd_create|pidfd_open|MFD_)")
+    assert [path for path in sources if lacking.search(path.read_text())] == []

@@ -19,6 +19,7 @@ import os
 import socket
 import struct
 
+from atoll.system_calls import pidfd_open
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.faults.own_processes import sockets_of
 
@@ -39,7 +40,7 @@ def unsupported_reason() -> str:
                 f"this kernel lets only a network administrator do that ({error.strerror}); as "
                 "root it works"
             )
-        pidfd = os.pidfd_open(os.getpid())
+        pidfd = pidfd_open(os.getpid())
         try:
             fd = _duplicate(pidfd, probe.fileno())
         finally:
@@ -73,7 +74,7 @@ class Cut:
     def __init__(self, pid: int) -> None:
         """Raises ProcessLookupError if the process does not exist."""
         self._pid = pid
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = pidfd_open(pid)
         self._sockets_by_inode: dict[int, socket.socket] = {}
         self._drop = _drop_instruction()
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 
+from atoll.system_calls import memfd_create
+
 
 class HeldFiles:
     """Holds one file for each process label until the launcher ends."""
@@ -16,9 +18,7 @@ class HeldFiles:
         self._files: dict[str, int] = {}
 
     def variables(self, label: str) -> dict[str, str]:
-        """Returns the variable that names a process's file, if the system has memfd_create."""
-        if not hasattr(os, "memfd_create"):
-            return {}
+        """Returns the variable that names a process's file."""
         if label not in self._files:
-            self._files[label] = os.memfd_create(f"atoll-{label}"[:200], os.MFD_CLOEXEC)
+            self._files[label] = memfd_create(f"atoll-{label}")
         return {"ATOLL_HELD_STATE": f"/proc/{os.getpid()}/fd/{self._files[label]}"}

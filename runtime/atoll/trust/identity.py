@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import ConfigError
+from atoll.system_calls import memfd_create
 from atoll.trust.names import Holder, Role, holder_of
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ def load_into(context: ssl.SSLContext, identity: Identity) -> None:
     """Makes a context present this certificate and trust its authorities. Raises ConfigError."""
     # The ssl module reads keys only from files. A file in memory needs no TMPDIR and no free disk.
     try:
-        with os.fdopen(os.memfd_create("atoll-identity"), "wb", buffering=0) as file:
+        with os.fdopen(memfd_create("atoll-identity"), "wb", buffering=0) as file:
             file.write(identity.key + b"\n" + identity.certificate)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         context.load_verify_locations(cadata=identity.authorities.decode("ascii"))

@@ -118,7 +118,9 @@ def open_stream(source: StreamSource) -> None:
     """
     method, mine = source.method, source.plans
     if method.ledger.plan is not None:
-        raise errors.MisuseError("this job's data have a length; it cannot go on with a stream")
+        raise errors.MisuseError(
+            "this job began with a map-style data set and cannot continue with a stream"
+        )
     job_plans = tuple(ledger.plan for ledger in method.stream.sources if ledger.plan is not None)
     if len(mine) == len(job_plans) and all(map(_may_replace, mine, job_plans)):
         for own, stored in zip(mine, job_plans, strict=True):

@@ -16,6 +16,8 @@ import os
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
+from atoll.system_calls import memfd_create
+
 if TYPE_CHECKING:
     import torch
 
@@ -61,7 +63,7 @@ class IslandMemory:
         Returns:
             None if any process cannot open another's file, as when they are on different machines.
         """
-        own = os.memfd_create(_NAME)
+        own = memfd_create(_NAME)
         token = os.urandom(7)
         os.write(own, token)
         locations = gather(os.getpid() << 32 | own)

@@ -1,0 +1,26 @@
+"""System calls that `os` lacks in a Python that was built for an old glibc, as conda's is."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+_MFD_CLOEXEC = 1
+_PIDFD_OPEN = 434  # the same on x86-64 and ARM
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def memfd_create(name: str) -> int:
+    """Returns the descriptor of a new file in memory. Raises OSError."""
+    return _checked(_libc.memfd_create(os.fsencode(name)[:200], _MFD_CLOEXEC))
+
+
+def pidfd_open(pid: int) -> int:
+    """Returns a descriptor that refers to a process. Raises OSError."""
+    return _checked(_libc.syscall(*map(ctypes.c_long, (_PIDFD_OPEN, pid, 0))))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
