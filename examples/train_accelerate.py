@@ -39,9 +39,8 @@ def main() -> None:
     model, inner, loader = accelerator.prepare(model, inner, DataLoader(dataset, 16, shuffle=True))
 
     every = max(1, args.sync_every // args.accumulate)
-    loader = on_island(
-        accelerator, model, inner, loader, steps=args.rounds * every, sync_every=every
-    )
+    length = {"rounds": args.rounds, "steps": args.rounds * every}
+    loader = on_island(accelerator, model, inner, loader, **length, sync_every=every)
     for inputs, labels in loader:
         with accelerator.accumulate(model):
             accelerator.backward(torch.nn.functional.mse_loss(model(inputs), labels))

@@ -1,6 +1,6 @@
 """Reads some samples of a data set or a stream, and summarizes them as its `Content`.
 
-The global random generators are the same afterwards. Thread: the user's.
+Random generators are the same afterwards. Thread: the user's.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import dataclasses
 import itertools
 import logging
 import math
-import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,7 @@ import torch
 import xxhash
 
 from atoll.data.content import Content, Summary, encode
+from atoll.data.generators import Saved, generators_of, seeded
 
 if TYPE_CHECKING:
     from atoll.data.shards.source import Shards
@@ -56,7 +56,7 @@ def content_of(dataset: Any, order: Sequence[int] | None = None) -> Content:
             items = get_items(some) if callable(get_items) else [dataset[index] for index in some]
             yield from items if isinstance(items, list) else [items]
 
-    fields = _stable_fields(lambda: read(_SAMPLES), _READS, seeds=True)
+    fields = _stable_fields(dataset, lambda: read(_SAMPLES), _READS, seeds=True)
     if count > _SAMPLES and _is_stored(dataset):
         fields |= {f"{name}#all": one for name, one in _summaries(read(_STORED_SAMPLES)).items()}
     return encode(fields)
@@ -75,19 +75,6 @@ def content_of_stream(sources: Sequence[Shards]) -> Content:
     return encode(fields)
 
 
-@contextlib.contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seeds the global generators of Python, NumPy and torch's CPU for the block."""
-    before = _generator_states()
-    random.seed(seed)
-    np.random.seed(seed % (1 << 32))
-    torch.default_generator.manual_seed(seed)
-    try:
-        yield
-    finally:
-        _restore(before)
-
-
 def _stream_fields(source: Shards) -> dict[str, Summary]:
     first, second = source.open(0, 0), source.open(0, 0)
     if first is second and isinstance(first, Iterator):
@@ -104,38 +91,27 @@ def _stream_fields(source: Shards) -> dict[str, Summary]:
         return samples
 
     # A stream is read in a thread, where nobody seeds it.
-    return _stable_fields(read, len(shards), seeds=False)
+    return _stable_fields(source, read, len(shards), seeds=False)
 
 
 def _stable_fields(
-    read: Callable[[], Iterable[Any]], reads: int, *, seeds: bool
+    data: object, read: Callable[[], Iterable[Any]], reads: int, *, seeds: bool
 ) -> dict[str, Summary]:
     """Returns the fields that several reads agree on. With `seeds`, data that draws from the global
     generators draws the same numbers in every read."""
-    before = _generator_states()
+    before, own = Saved(), Saved(generators_of(data))
     results = [_summaries(read())]
-    draws = _generator_states() != before
+    draws = before.have_drawn
     if draws and seeds:
         results.clear()
     while len(results) < reads:
         with seeded(0) if draws and seeds else contextlib.nullcontext():
             results.append(_summaries(read()))
     if draws:
-        _restore(before)
+        before.restore()
+    own.restore()
     first, *others = results
     return {name: one for name, one in first.items() if all(r.get(name) == one for r in others)}
-
-
-def _generator_states() -> tuple[Any, ...]:
-    legacy: Any = np.random.get_state()
-    of_numpy = (legacy[0], legacy[1].tolist(), *legacy[2:])
-    return random.getstate(), of_numpy, torch.get_rng_state().tolist()
-
-
-def _restore(states: tuple[Any, ...]) -> None:
-    random.setstate(states[0])
-    np.random.set_state(states[1])
-    torch.set_rng_state(torch.tensor(states[2], dtype=torch.uint8, device="cpu"))
 
 
 def _is_stored(dataset: Any) -> bool:

@@ -41,6 +41,7 @@ def on_island(
     *,
     epochs: int | None = None,
     steps: int | None = None,
+    rounds: int | None = None,
     seed: int = 0,
     private: bool | Private | None = None,
     settings: Mapping[str, object] | None = None,
@@ -55,6 +56,7 @@ def on_island(
         method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `options`.
         epochs: The job's passes. The k-th loop gives this process's batches of the k-th pass.
         steps: In place of `epochs`, the job's optimizer steps. One loop gives all their batches.
+        rounds: Ends the job after this many rounds, if its end would come later.
         seed: Seeds the order of the samples.
         private: Whether each site has its own data, as in `Session.batches`. By default that is
             told from the content, with a warning if it differs.
@@ -69,8 +71,8 @@ def on_island(
         raise MisuseError(f"give the job's length in epochs or in steps, not {epochs=}, {steps=}")
     if not hasattr(optimizer, "gradient_state"):
         raise MisuseError("pass the optimizer that accelerator.prepare has returned")
-    rounds = TrainerRounds(method, rounds=None, private=private, settings=settings, options=options)
-    return IslandLoader(rounds, accelerator, model, optimizer, loader, (epochs, steps), seed)
+    loop = TrainerRounds(method, rounds=rounds, private=private, settings=settings, options=options)
+    return IslandLoader(loop, accelerator, model, optimizer, loader, (epochs, steps), seed)
 
 
 class IslandLoader:

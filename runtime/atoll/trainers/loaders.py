@@ -21,8 +21,9 @@ import torch.distributed as dist
 from torch.utils import data as torch_data
 
 from atoll.data import content as contents
+from atoll.data.generators import seeded
 from atoll.data.order import order_of
-from atoll.data.probing import content_of, content_of_stream, seeded
+from atoll.data.probing import content_of, content_of_stream
 from atoll.data.ranks import WHOLE, DataRank
 from atoll.data.shards.source import Shards, shards_of
 

@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 import atoll
 from atoll import errors
+from atoll.checkpoint.peek import stored_method
 from atoll.data import ledger as ledgers
 from atoll.data.batches import Limits
 from atoll.data.shards.source import Shards
@@ -27,6 +28,7 @@ from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
 from atoll.session.graceful_shutdown import LeaveDecision
 from atoll.trainers import final_model
+from atoll.trainers.loaders import gathered
 from atoll.trainers.schedules import MovableSchedule, counts_steps
 
 if TYPE_CHECKING:
@@ -64,9 +66,11 @@ class TrainerRounds:
         """Takes the arguments of a callback. Raises MisuseError if one is invalid."""
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
-        self.chooses = method is None and rounds is None and not options
+        if method is None and (rounds is not None or options):
+            method = atoll.Auto if "budget" in options else atoll.DiLoCo
+        self.chooses = method in (None, atoll.Auto)
         """Whether the script leaves it to atoll when to exchange."""
-        self._method_class = atoll.DiLoCo if method is None else method
+        self._method_class = method
         self._rounds, self._settings, self._options = rounds, settings, dict(options)
         self._private, self._is_declared = options_of(private), private is not None
         self._method: Method | None = None
@@ -141,7 +145,8 @@ class TrainerRounds:
             options["keep"] = {f"schedule {at}": one for at, one in enumerate(kept)}
         self._session = atoll.join(self._settings)
         try:
-            self._method = self._method_class(self._session, model, optimizer, **options)
+            kind = self._method_class or _default_method(self._session)
+            self._method = kind(self._session, model, optimizer, **options)
             data = self._why_not_fed(data) or data
             if isinstance(data, str):
                 self._begin_unfed(data)
@@ -402,7 +407,9 @@ class TrainerRounds:
                 if error is None:
                     final = final_model.copy_of(model) if keeps_model else {}
                     self.stop()
-                    final = final or final_model.copy_of(model)
+            if error is None and not keeps_model:
+                with self.method.shared_weights():
+                    final = final_model.copy_of(model)
             if final and loss is not None and self.feeds and not session.leaving:
                 final = final_model.best_of_islands(session, final, loss)
         except BaseException as failure:
@@ -415,3 +422,9 @@ class TrainerRounds:
         if final:
             final_model.write(final)
             self.method.rounds.copies.after_write()
+
+
+def _default_method(session: Session) -> Callable[..., Method]:
+    """Returns Auto, unless the job was stored with DiLoCo, which was once the default."""
+    is_stored = stored_method(session.settings.checkpoint_url) == "DiLoCo"
+    return atoll.DiLoCo if any(gathered(is_stored)) else atoll.Auto

@@ -132,6 +132,17 @@ def test_augmentation_by_an_own_generator_is_no_difference():
     assert difference(contents[0], content_of(Augmented(rarely(0), label=1))) == "sample['label']"
 
 
+def test_a_data_sets_own_generators_are_left_as_they_were():
+    def make():
+        own = np.random.default_rng(0), random.Random(0), torch.Generator().manual_seed(0)
+        return Augmented(
+            lambda: own[0].random() + own[1].random() + torch.rand(1, generator=own[2])
+        )
+
+    content_of(probed := make())
+    assert probed.noise() == make().noise()
+
+
 def test_one_changed_row_is_noticed_and_rounding_is_not():
     x, y = torch.arange(3000.0).sin().view(1000, 3), torch.arange(1000)
     content = content_of(TensorDataset(x, y))

@@ -100,6 +100,18 @@ def test_islands_divide_a_stream_through_a_kill(tmp_path, library, processes):
     outcome.check_schedule()
 
 
+@pytest.mark.parametrize(("library", "processes"), [("huggingface", 1), ("lightning", 2)])
+def test_the_default_method_survives_a_kill_between_evaluations(tmp_path, library, processes):
+    often = {"eval_strategy": "steps", "eval_steps": 7, "metric_for_best_model": "loss"}
+    often = {"val_check_interval": 0.5} if library == "lightning" else often
+    plan = {**KILL, "options": {}, "epochs": 2, "save_steps": 9, "trainer": often}
+    outcome = Outcome(tmp_path, library, flags=f"--nproc-per-node={processes}", **plan)
+    assert outcome.step < 80 / processes
+    outcome.check_passes(200, passes=2)
+    assert len({end["losses"][-1] for end in outcome.ends}) == 1
+    assert min(one["rate"] for one in outcome.counted) < 0.1
+
+
 @pytest.mark.parametrize(("library", "private"), [("huggingface", True), ("lightning", None)])
 def test_sites_use_all_of_their_own_data(tmp_path, library, private):
     """Without `private` it is a script that splits its data by island."""
@@ -125,8 +137,8 @@ def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
     outcome = Outcome(tmp_path, library, resumes=True, **plan)
     assert outcome.step == 30
     resumed = outcome.seen[len(before.seen) :]
-    assert [one["step"] for one in resumed if one["island"] == 0] == [*range(20, 30)]
-    assert list(outcome.used.values()) == [1] * (30 + 5 + 10) * 4
+    assert {one["step"] for one in resumed} == {*range(20, 30)}
+    assert set(outcome.used.values()) == {1}
     outcome.check_schedule()
 
 

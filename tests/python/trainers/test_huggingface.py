@@ -158,3 +158,11 @@ def test_early_stopping_judges_and_keeps_the_jobs_model(tmp_path):
 def test_a_feature_that_cannot_work_is_refused_at_the_start(tmp_path):
     with pytest.raises(atoll.errors.MisuseError, match="auto_find_batch_size"):
         trained(tmp_path, callback_of(), auto_find_batch_size=True)
+
+
+@pytest.mark.parametrize(("first", "kind"), [((), atoll.Auto), ((atoll.DiLoCo,), atoll.DiLoCo)])
+def test_new_jobs_get_auto_and_stored_ones_keep_their_method(tmp_path, first, kind):
+    settings = {"checkpoint_url": str(tmp_path / "run")}
+    trained(tmp_path, callback_of(*first, settings=settings), num_train_epochs=1)
+    trained(tmp_path, callback := callback_of(settings=settings), num_train_epochs=2)
+    assert (type(callback.rounds.method), callback.rounds.method.steps_taken) == (kind, 10)
