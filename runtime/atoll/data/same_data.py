@@ -59,8 +59,12 @@ class SameData:
         return self._contents[-1]
 
     @contextlib.contextmanager
-    def checking(self, method: DescribedMethod) -> Iterator[None]:
-        """Surrounds opening the ledger on the data last read. Raises MismatchError."""
+    def checking(self, method: DescribedMethod, *, refuses: bool) -> Iterator[None]:
+        """Surrounds opening the ledger on the data last read.
+
+        Other content raises MismatchError if `refuses` is set, and is logged otherwise. A run that
+        is given in rounds promises no whole pass, and often has random data on purpose.
+        """
         is_new = method.ledger.plan is None and not method.stream.is_open
         if is_new:
             method.describe_data(self._contents[-1])
@@ -69,6 +73,9 @@ class SameData:
         of_job = method.ledger.content if theirs is None else theirs
         fields = [difference(content, of_job) for content in self._contents]
         if all(fields):
-            raise MismatchError(other_data_message("the job", f"{fields[-1]} has other values"))
+            message = other_data_message("the job", f"{fields[-1]} has other values")
+            if refuses:
+                raise MismatchError(message)
+            logger.warning("%s", message)
         # Once a script has gone on to other data, a joiner may begin with either.
-        method.describe_data("" if fields[-1] else of_job)
+        method.describe_data("" if fields[-1] and not all(fields) else of_job)

@@ -200,7 +200,7 @@ class DataCalls:
             content = first_value(steering.content, self._cursor.gather)
         source = make_source()
         if steering.kind == "shared" and not steering.marks_rounds and not method.ledger.roster:
-            checking = partial(self._same.checking, method)
+            checking = partial(self._same.checking, method, refuses=limits.rounds is None)
             if isinstance(source, Source):
                 return iterate(source, limits, checking)
             return streamed.iterate(source, limits, checking)

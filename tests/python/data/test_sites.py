@@ -125,6 +125,14 @@ def test_shared_data_of_equal_length_and_other_content_is_refused(tmp_path, kind
     assert "private=True" in str(error)
 
 
+def test_a_run_in_rounds_only_warns_of_other_content(tmp_path, caplog):
+    with job(tmp_path) as start:
+        a = start("a", list(A[:30]), private=False, rounds=2)
+        b = start("b", list(B), private=False, rounds=2)
+        assert torch.equal(a.result(60), b.result(60))
+    assert "sample has other values" in caplog.text
+
+
 def test_a_method_without_commits_refuses_private_data():
     model = torch.nn.Linear(1, 1)
     with atoll.join({"metrics_port": -1}) as session:
