@@ -58,13 +58,16 @@ class RuntimeFault(AtollError, RuntimeError):
 class CannotJoin(RuntimeFault):
     """The job cannot be joined.
 
-    `final` is true if restarting the island will not help. `shard_groups` is the job's number of
-    shard groups if the refusing coordinator knew it, and 0 otherwise.
+    `final` is true if restarting the island will not help, and `retry` if the job is making room
+    for it. `shard_groups` is the job's number of shard groups if the refusing coordinator knew it,
+    and 0 otherwise.
     """
 
-    def __init__(self, message: str, *, final: bool = False, shard_groups: int = 0) -> None:
+    def __init__(
+        self, message: str, *, final: bool = False, shard_groups: int = 0, retry: bool = False
+    ) -> None:
         super().__init__(message)
-        self.shard_groups = shard_groups
+        self.shard_groups, self.retry = shard_groups, retry
         self.final = final
 
 

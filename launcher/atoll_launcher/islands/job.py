@@ -19,6 +19,7 @@ from typing import Any, assert_never
 
 from atoll.checkpoint.status import END, SAVE
 from atoll.membership.departure import ROUND_FRACTION
+from atoll.membership.messages import Departure
 from atoll.pb import control_pb2 as pb
 from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S
 from atoll.watching.discovery import metrics_endpoint
@@ -53,6 +54,7 @@ DRAIN_S = 1.0
 # on a busy machine; a large one has more memory to release.
 EXIT_WAIT_S = 2.0
 
+REGROUPED = Departure.REGROUPED.value
 DRAINED = "it was drained"
 REMOVAL_REASONS = {
     "killed": "it was killed",
@@ -327,6 +329,7 @@ class Job:
                 left=left,
                 refused=ended.refused,
                 is_final=is_final,
+                is_regrouped=f"({REGROUPED})" in ended.error,
                 is_misfit=is_refusal(ended.error),
             )
         )
@@ -372,6 +375,12 @@ class Job:
             self._feed(
                 sv.Removed(island=event.island, why=REMOVAL_REASONS[reason], is_refused=is_refused)
             )
+        if event.kind is Kind.LEFT and event.text("reason") == REGROUPED:
+            is_former = bytes.fromhex(event.text("peer_id")) in self._former_peers.get(
+                event.island, ()
+            )
+            if event.island in self._children.running and not is_former:
+                self._restart(event.island, "it restarts for a larger island", may_save=True)
         is_silent = event.kind is Kind.LEFT and event.text("reason") in SILENT_REASONS
         if is_local and is_silent and event.island in self._children.running:
             self._silent.add(event.island)

@@ -270,7 +270,7 @@ class Supervisor:
         island = self.islands[event.island]
         island.kill_at_s = math.inf
         island.is_misfit |= event.is_misfit
-        if island.restart_requested and not self._is_ending(island):
+        if (island.restart_requested or event.is_regrouped) and not self._is_ending(island):
             island.restart_requested = False
             island.put_out = None
             return [self._schedule_restart(island, now)]

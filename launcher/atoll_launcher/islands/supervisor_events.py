@@ -34,6 +34,8 @@ class ChildExited:
     """Why the job refuses the island, if it does."""
     is_final: bool = False
     """Whether a restart is known to be futile."""
+    is_regrouped: bool = False
+    """Whether the job has asked it to restart, which needs no restart to be left."""
     is_misfit: bool = False
     """Whether its model, data or settings differ from the job's."""
 

@@ -180,6 +180,14 @@ class IslandCheckpoints:
     def _ordered(self) -> list[rollbacks.Rollback]:
         return rollbacks.ordered_in(self._membership().orders)
 
+    def why_no_restart(self) -> str:
+        """Returns why a restart with more shard groups could lose the job's state, or ""."""
+        if self._site is None:
+            return "it writes no checkpoints"
+        if spans_machines(self._processes):
+            return "it spans several machines"
+        return "ATOLL_SHARD_GROUPS is set there" if self._settings.shard_groups else ""
+
     def restore(self, saved: Checkpointable) -> bool:
         """Loads the newest checkpoint into `saved` if it is newer, and returns whether it did.
 

@@ -233,6 +233,7 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
     "refused": lambda v: m.Refused(
         message=fields.text(v.message, fields.MAX_TEXT, "a message"),
         shard_groups=v.shard_groups and fields.shards(v.shard_groups),
+        retry=v.retry,
     ),
     "stop": lambda v: m.StopNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
     "orders": lambda v: fields.parsed(v, Orders.from_json),
@@ -308,9 +309,11 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
                     reason=fields.DEPARTURES[reason], message=text[: fields.MAX_TEXT]
                 )
             )
-        case m.Refused(message=text, shard_groups=groups):
+        case m.Refused(message=text, shard_groups=groups, retry=retry):
             return pb.CoordinatorMessage(
-                refused=pb.Refused(message=text[: fields.MAX_TEXT], shard_groups=groups)
+                refused=pb.Refused(
+                    message=text[: fields.MAX_TEXT], shard_groups=groups, retry=retry
+                )
             )
         case m.StopNotice(message=text):
             return pb.CoordinatorMessage(stop=pb.StopNotice(message=text[: fields.MAX_TEXT]))

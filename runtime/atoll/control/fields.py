@@ -41,6 +41,7 @@ DEPARTURES = {
     m.Departure.SHARD_LOST: pb.DEPARTURE_SHARD_LOST,
     m.Departure.INCOMPLETE: pb.DEPARTURE_INCOMPLETE,
     m.Departure.REVOKED: pb.DEPARTURE_REVOKED,
+    m.Departure.REGROUPED: pb.DEPARTURE_REGROUPED,
     m.Departure.KILLED: pb.DEPARTURE_KILLED,
 }
 KINDS = {m.ChangeKind.DRAIN: pb.CHANGE_DRAIN, m.ChangeKind.ABORT: pb.CHANGE_ABORT}
@@ -197,6 +198,7 @@ def report(value: Any) -> m.Report:
         refused=value.refused,
         delta_norm=value.delta_norm,
         agreement=value.agreement,
+        regrouping=text(value.regrouping, MAX_TEXT, "a reason"),
     )
 
 

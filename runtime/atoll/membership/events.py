@@ -151,6 +151,14 @@ class IslandDeparture:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Regrouped:
+    """The islands that restart with more shard groups, and the newest round that they had."""
+
+    islands: tuple[str, ...]
+    round: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
     """The durable state from which a restarted coordinator resumes."""
 
@@ -176,6 +184,7 @@ class Snapshot:
     """Maps a name to the Unix time up to which its certificates are revoked."""
     relayed: tuple[Relayed, ...] = ()
     orders: Orders = field(default_factory=Orders)
+    regrouped: Regrouped | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -43,6 +43,8 @@ class Departure(enum.Enum):
     """An operator has revoked its certificate."""
     KILLED = "killed"
     """An operator has expelled it."""
+    REGROUPED = "regrouped"
+    """It restarts with more shard groups, so that a larger island can enter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -226,6 +228,9 @@ NOTICES = (
 )
 """The kinds of notice that the coordinator turns into job events."""
 
+CAN_REGROUP, MAY_REGROUP = "yes", "maybe"
+"""Values of `Report.regrouping`. "maybe" holds until the script has made its method."""
+
 MAX_NOTICE = 1000
 """Maximum length of a notice, in characters."""
 
@@ -256,6 +261,7 @@ class Report:
     refused: int = 0  # the sender's contributions that were dropped for not being finite
     delta_norm: float = float("nan")  # of the island's last Delta
     agreement: float = float("nan")  # the cosine between that Delta and the mean
+    regrouping: str = ""  # whether it can restart with more shard groups, or else why not
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -381,6 +387,8 @@ class Refused:
     message: str
     shard_groups: int = 0
     """The job's number of shard groups, so that a smaller island can retry; 0 if unknown."""
+    retry: bool = False
+    """Whether the job is making room for this island, which should register again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,11 +42,7 @@ def _end_all_islands(state: State, order: Order) -> None:
     """Leaves no holder of the state, so that the next view begins from a checkpoint."""
     state.publish("steered", str(order), round=order.values["to"])
     state.job.awaited = frozenset(island.name for island in state.member_islands())
-    text = f"the job goes back to round {order.values['to']}"
-    for peer in list(state.peers.values()):
-        state.depart(peer, Departure.STOPPED, text, expel=True)
-    state.views.broken |= bool(state.newest.view.members)
-    state.job.dormant = True
+    state.expel_all(Departure.STOPPED, f"the job goes back to round {order.values['to']}")
 
 
 def take_news(state: State, news: CourseNews) -> None:

@@ -351,7 +351,7 @@ class PeerMachine:
             case Refused(message=text, shard_groups=groups):
                 # A reconnecting peer may be refused while its old stream still looks alive.
                 if not self._secret or self.view.epoch:
-                    self._end(CannotJoin(text, shard_groups=groups))
+                    self._end(CannotJoin(text, shard_groups=groups, retry=message.retry))
             case StopNotice(message=text):
                 self._send(Leave(reason=Departure.STOPPED))
                 self._end(JobStopped(f"the job was stopped: {text}"))

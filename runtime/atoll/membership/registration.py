@@ -15,6 +15,7 @@ from atoll.membership.messages import (
     Welcome,
 )
 from atoll.membership.records import Peer, Phase
+from atoll.membership.regrouping import make_room
 from atoll.membership.state import COMPLETE, State
 from atoll.membership.view_change import install_message, on_installed
 
@@ -31,6 +32,9 @@ def register(state: State, stream: int, message: Register) -> None:
             message.peer, (Departure.SILENT, "the others went on without it")
         )
         state.close(stream, Expelled(reason=departure, message=text))
+        return
+    if known is None and 0 < state.shards < message.shards and (wait := make_room(state, message)):
+        state.close(stream, wait)
         return
     if known is None:
         peer = _add_peer(state, message)
@@ -160,12 +164,10 @@ def _check_reconnect(state: State, message: Register, known: Peer) -> str:
 
 
 def _check_shard(state: State, message: Register) -> str:
-    if state.shards and message.shards != state.shards:
+    if message.shards < state.shards:
         return (
             f"this job has {state.shards} shard groups, and island '{message.island}' needs "
-            f"{message.shards}; start it with at most {state.shards} processes and without "
-            "ATOLL_SHARD_GROUPS, or start the job with ATOLL_SHARD_GROUPS set to the processes of "
-            "its largest island"
+            f"{message.shards}; start it without ATOLL_SHARD_GROUPS"
         )
     if message.shard >= message.shards:
         return f"there is no shard {message.shard} of {message.shards}; they are counted from 0"

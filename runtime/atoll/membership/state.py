@@ -89,7 +89,7 @@ class State:
         self.views.state_epoch = snapshot.state_epoch
         self.job.trained = snapshot.trained
         self.job.complete = snapshot.complete
-        self.job.orders = snapshot.orders
+        self.job.orders, self.job.regrouped = snapshot.orders, snapshot.regrouped
         self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
@@ -130,6 +130,7 @@ class State:
             revoked=dict(self.trust.revoked),
             relayed=self.relays.all,
             orders=self.job.orders,
+            regrouped=self.job.regrouped,
         )
 
     # --- views ------------------------------------------------------------------------------------
@@ -331,6 +332,13 @@ class State:
                 self.close(peer.stream, StopNotice(message=COMPLETE))
                 peer.stream = None
             self.depart(peer, Departure.STOPPED, COMPLETE)
+
+    def expel_all(self, reason: Departure, message: str) -> None:
+        """Ends this run of the job. The next view begins from a checkpoint."""
+        for peer in list(self.peers.values()):
+            self.depart(peer, reason, message, expel=True)
+        self.views.broken |= bool(self.newest.view.members)
+        self.job.dormant = True
 
     def lose(self, peer: Peer, reason: Departure, message: str) -> None:
         """Expels a peer and the rest of its island. Requests an abort if a view included them."""

@@ -9,7 +9,7 @@ import math
 from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field
 
-from atoll.membership.events import JobEvent
+from atoll.membership.events import JobEvent, Regrouped
 from atoll.membership.messages import ChangeKind, Departure, LinkFigures, PeerId, Peers, View
 from atoll.membership.op_numbers import IssuedView
 from atoll.membership.records import Change, DepartureLog, IslandRecord, MemberCache
@@ -130,6 +130,7 @@ class JobPhase:
     awaited: frozenset[str] = frozenset()
     """The members that a rollback has ended. The next view needs as many."""
     orders: Orders = field(default_factory=Orders)
+    regrouped: Regrouped | None = None
     news: CourseNews | None = None
     """The newest that a member has sent, while the state of `news_epoch` lasts."""
     news_epoch: int = 0

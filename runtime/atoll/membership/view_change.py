@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from atoll.membership import regrouping
 from atoll.membership.answers import on_fenced
 from atoll.membership.islands import (
     advance_islands,
@@ -413,7 +414,7 @@ def _form_first_view(state: State) -> None:
             return
         state.forming.next_attempt_s = now_s + BATCH_INTERVAL_S
     islands = clique(candidates(state), state.min_islands)
-    if not islands:
+    if not islands or not regrouping.can_found(state, islands):
         state.forming.since_s = None
         return
     if state.forming.since_s is None:
@@ -426,12 +427,13 @@ def _form_first_view(state: State) -> None:
     expects_more = (
         _more_are_starting(state, ids) and now_s - state.forming.since_s < options.form_patience_s
     )
+    expects_more |= regrouping.awaits_others(state, islands, now_s - state.forming.since_s)
     if expects_more or now_s - state.forming.changed_s < options.form_settle_s:
         return
     state.forming.since_s = None
     change = Change(kind=ChangeKind.ABORT, phase=Phase.INSTALL, since_s=now_s, waiting=set())
     state.views.change = change
-    _issue(state, change, sort_founders(islands), founders, 0, {})
+    _issue(state, change, regrouping.found(state, sort_founders(islands)), founders, 0, {})
 
 
 def _more_are_starting(state: State, ready: frozenset[PeerId]) -> bool:

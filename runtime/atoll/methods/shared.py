@@ -28,6 +28,7 @@ from atoll.methods.attached_model import AttachedModel
 from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
 from atoll.methods.island.division import Division
+from atoll.methods.island.resharding import why_not_resharded
 from atoll.methods.island.vote import IslandVote
 from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.kept_sync import KeptSync
@@ -155,6 +156,7 @@ class SharedOuter:
         masters: Mapping[str, torch.Tensor],
     ) -> None:
         """Registers `keep` for joiners, and the island's own state for checkpoints."""
+        self._kept = keep
         if self.layout.resharded is not None:
             self.layout.resharded.check_kept(keep)
         if keep:
@@ -357,6 +359,17 @@ class SharedOuter:
         """Estimates this process's shared part, and its own part with AdamW."""
         own = 8 + self._exchange.own_bytes + 4 * (len(self.layout.fragments) > 1)
         return 4 * len(self._kinds) * self.layout.numel, int(own * self.layout.numel)
+
+    def why_not_small(self) -> str:
+        """Returns why this island could not restart as a small one, or ""."""
+        processes, trained = self.session.sibling.processes, self.layout.trained
+        if self.round:
+            return "its script passes resume_from"
+        is_sharded = all(hasattr(parameter, "to_local") for parameter in trained.values())
+        is_replicated = len(self.layout.replica_shards) == self.session.shards
+        if processes > 1 and not (is_sharded or is_replicated):
+            return "its model is wrapped neither in DistributedDataParallel nor in fully_shard"
+        return why_not_resharded(self._model, self._kept, processes)
 
     def hold(self) -> Held:
         """Leases the round's buffers, so that any thread can save them during the next round."""

@@ -27,6 +27,7 @@ class Departure(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DEPARTURE_INCOMPLETE: _ClassVar[Departure]
     DEPARTURE_REVOKED: _ClassVar[Departure]
     DEPARTURE_KILLED: _ClassVar[Departure]
+    DEPARTURE_REGROUPED: _ClassVar[Departure]
 CHANGE_UNSPECIFIED: ChangeKind
 CHANGE_DRAIN: ChangeKind
 CHANGE_ABORT: ChangeKind
@@ -42,6 +43,7 @@ DEPARTURE_SHARD_LOST: Departure
 DEPARTURE_INCOMPLETE: Departure
 DEPARTURE_REVOKED: Departure
 DEPARTURE_KILLED: Departure
+DEPARTURE_REGROUPED: Departure
 
 class EnrollRequest(_message.Message):
     __slots__ = ("token", "island", "request")
@@ -230,7 +232,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "agreement", "stored")
+    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "regrouping", "agreement", "stored")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -251,6 +253,7 @@ class Report(_message.Message):
     ROUNDS_DUE_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     DELTA_NORM_FIELD_NUMBER: _ClassVar[int]
+    REGROUPING_FIELD_NUMBER: _ClassVar[int]
     AGREEMENT_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
     round: int
@@ -273,9 +276,10 @@ class Report(_message.Message):
     rounds_due: int
     refused: int
     delta_norm: float
+    regrouping: str
     agreement: float
     stored: str
-    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., regrouping: _Optional[str] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ...) -> None: ...
 
 class LinkFigures(_message.Message):
     __slots__ = ("peer_id", "rate_bytes_per_s", "rtt_s")
@@ -448,12 +452,14 @@ class Expelled(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ..., message: _Optional[str] = ...) -> None: ...
 
 class Refused(_message.Message):
-    __slots__ = ("message", "shard_groups")
+    __slots__ = ("message", "shard_groups", "retry")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARD_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_FIELD_NUMBER: _ClassVar[int]
     message: str
     shard_groups: int
-    def __init__(self, message: _Optional[str] = ..., shard_groups: _Optional[int] = ...) -> None: ...
+    retry: bool
+    def __init__(self, message: _Optional[str] = ..., shard_groups: _Optional[int] = ..., retry: bool = ...) -> None: ...
 
 class StopNotice(_message.Message):
     __slots__ = ("message",)

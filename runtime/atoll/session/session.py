@@ -23,7 +23,7 @@ from atoll.data.extent import extent_of
 from atoll.data.journal import Entry, Restart, append
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
-from atoll.membership.messages import Departure
+from atoll.membership.messages import CAN_REGROUP, MAX_NOTICE, MAY_REGROUP, Departure
 from atoll.session.client import identity_of, make_client
 from atoll.session.data_calls import DataCalls, DataRequest
 from atoll.session.ending import Ending
@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 _SAVING_IN_VIEW_S = 60.0
 """A finished island stays in the view this long to store its last round. Others may be waiting."""
 
+_REGISTER_AGAIN_S = 0.5
+
 
 def join(settings: Mapping[str, object] | None = None) -> Session:
     """Joins the job named by the environment, or starts a standalone job if none is named.
@@ -75,19 +77,22 @@ def join(settings: Mapping[str, object] | None = None) -> Session:
 
     resolved = as_island(session_settings(dict(settings or {})), settings or {}, os.environ)
     groups = resolved.shard_groups or resolved.shards
-    if groups == resolved.shards or resolved.coordinator is None:
-        session = Session(resolved)
+    deadline_s = time.monotonic() + resolved.form_timeout_s
+    while True:
         try:
+            if groups > resolved.shards and resolved.coordinator is not None:
+                named = replace(resolved, island=_island_name(resolved))
+                return cast("Session", SmallIslandSession(named, groups))
+            session = Session(resolved)
             session._start()
-        except errors.CannotJoin as refusal:
-            if resolved.shard_groups or refusal.shard_groups <= resolved.shards:
-                raise
-            groups = refusal.shard_groups
-        else:
             return session
-    return cast(
-        "Session", SmallIslandSession(replace(resolved, island=_island_name(resolved)), groups)
-    )
+        except errors.CannotJoin as refusal:
+            if refusal.retry and time.monotonic() < deadline_s:
+                time.sleep(_REGISTER_AGAIN_S)
+            elif refusal.shard_groups > groups and not resolved.shard_groups:
+                groups = refusal.shard_groups
+            else:
+                raise
 
 
 def _island_name(settings: SessionSettings) -> str:
@@ -596,6 +601,9 @@ class Session(CollectiveCalls):
             clock=self.activity.clock,
         )
         offer = self._checkpoints.offer(saved)
+        if self.settings.launcher_socket and (ask := getattr(saved, "why_not_small", None)):
+            why_not = ask() or self._checkpoints.why_no_restart()
+            self._reporter.update(regrouping=why_not[:MAX_NOTICE] or CAN_REGROUP)
         state.attach(timeout_s=self.settings.form_timeout_s, restore=restore, offer=offer)
         self._state = state
         self._checkpoints.begin(self._close_at_exit)
@@ -650,6 +658,7 @@ class Session(CollectiveCalls):
     ) -> None:
         is_live = self._client.membership().ended is None
         is_asked = isinstance(error, errors.SessionClosed | KeyboardInterrupt)
+        is_asked |= isinstance(error, errors.Expelled) and error.reason == Departure.REGROUPED.value
         if is_success(error) or is_asked:
             self._checkpoints.save(is_interrupted=is_asked or not is_live)
         if is_live:
@@ -677,6 +686,7 @@ class Session(CollectiveCalls):
     def _start(self) -> None:
         """Connects to the coordinator, then starts the metrics server and checkpointing."""
         self._client.start()
+        self._reporter.update(regrouping=MAY_REGROUP if self.settings.launcher_socket else "")
         self._sigterm = SigtermNotice(
             self._client.drain, self.settings.leave_s, self._ending.before_forced_exit
         )

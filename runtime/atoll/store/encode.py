@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from atoll.membership.events import IslandDeparture, Snapshot
+from atoll.membership.events import IslandDeparture, Regrouped, Snapshot
 from atoll.membership.messages import (
     ChangeKind,
     Departure,
@@ -37,6 +37,8 @@ def to_json(snapshot: Snapshot) -> str:
             "ends": [_encode_end(end) for end in snapshot.ends],
             "held_back": sorted(peer.hex() for peer in snapshot.returned),
             "used_tokens": {token: list(use) for token, use in snapshot.used_tokens.items()},
+            "regrouped": snapshot.regrouped
+            and [snapshot.regrouped.round, *snapshot.regrouped.islands],
             "orders": snapshot.orders.to_json(),
             "revoked": dict(snapshot.revoked),
             "relayed": [[r.one.hex(), r.other.hex(), r.relay.hex()] for r in snapshot.relayed],
@@ -100,9 +102,14 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
             for token, (expires_s, key) in data.get("used_tokens", {}).items()
         },
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
+        regrouped=_decode_regrouped(*data["regrouped"]) if data.get("regrouped") else None,
         orders=Orders.from_json(data.get("orders", "[]")),
         relayed=tuple(_decode_relayed(*entry) for entry in data.get("relayed", ())),
     )
+
+
+def _decode_regrouped(round_: int, *islands: str) -> Regrouped:
+    return Regrouped(round=int(round_), islands=tuple(map(str, islands)))
 
 
 def _decode_relayed(one: str, other: str, relay: str) -> Relayed:

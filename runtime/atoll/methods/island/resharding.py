@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves
 from atoll.checkpoint.manifest import Piece
 from atoll.errors import MisuseError
 from atoll.methods.island.slices import chunk, overlaps
-from atoll.model.tensors import local_of
+from atoll.model.tensors import is_wrapper, local_of, parameters_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -172,7 +172,8 @@ class ReshardedModel:
             result[name] = torch.cat(parts or [result[name].narrow(param.dim, 0, 0)], param.dim)
         return result
 
-    def check_kept(self, keep: Mapping[str, Any]) -> None:
+    @staticmethod
+    def check_kept(keep: Mapping[str, Any]) -> None:
         """Raises MisuseError for a kept object that is sharded: it would fit no other island."""
         for name, kept in keep.items():
             state: list[Any] = [
@@ -241,6 +242,20 @@ class ReshardedFragment:
             self._fragment.named(flat),
             lambda thetas: self._model.write_back(self._names, thetas, mixed=mixed),
         )
+
+
+def why_not_resharded(model: torch.nn.Module, keep: Mapping[str, Any], processes: int) -> str:
+    """Returns why `ReshardedModel` would refuse the model or the kept objects, or ""."""
+    sharded = {name: p for name, p in parameters_of(model).items() if hasattr(p, "to_local")}
+    try:
+        for name, parameter in sharded.items():
+            _sharded_dim(name, parameter, processes)
+            if is_wrapper(local_of(parameter)):
+                return f"parameter {name} is quantized and sharded"
+        ReshardedModel.check_kept(keep if sharded else {})
+    except MisuseError as error:
+        return str(error).partition(";")[0]
+    return ""
 
 
 def _sharded_dim(name: str, parameter: Any, processes: int) -> int:
