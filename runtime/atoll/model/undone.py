@@ -77,7 +77,7 @@ class UndoCheck:
         if not stepped:
             return
         sizes = [len(sample_of(parameter)) for parameter in self._watched.values()]
-        columns = torch.stack([*rows[:2], *stepped]).split(sizes, dim=1)
+        columns = torch.split(torch.stack([*rows[:2], *stepped]), sizes, dim=1)
         verdicts = {
             name: is_undone(values)
             for (name, parameter), values in zip(self._watched.items(), columns, strict=True)

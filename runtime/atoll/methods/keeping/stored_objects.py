@@ -27,7 +27,7 @@ def in_chunks(named: Mapping[str, torch.Tensor], nbytes: int) -> dict[str, torch
     return {
         f"{name}+{number}" if number else name: chunk
         for name, data in named.items()
-        for number, chunk in enumerate(data.split(nbytes))
+        for number, chunk in enumerate(torch.split(data, nbytes))
     }
 
 
