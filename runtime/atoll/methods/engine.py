@@ -122,6 +122,7 @@ class Rounds:
         shared.register_own_state(keep, self.inner, self.own_tensors, masters)
         made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
         shared.inner_settings = made.described
+        shared.first_settings = shared.course.plan_of(0).changed
         if resume_from is not None:
             shared.resume_from(resume_from)
         self.session.attach(self, shared)

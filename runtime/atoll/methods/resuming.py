@@ -32,12 +32,14 @@ class Script:
 
     Attributes:
         identity: The method and its settings, without the model.
+        first: The settings that a policy has chosen for a new job's first round.
         adjustable: The settings that the course can change.
         exchange: The values that the exchange adds to a new job's state.
     """
 
     identity: Settings
     inner: Settings
+    first: Settings
     adjustable: Collection[str]
     kinds: tuple[str, ...]
     fragments: int
@@ -133,9 +135,11 @@ def _following(
     course: courses.Course, changed: Settings, script: Script, *, is_same: bool
 ) -> courses.Course:
     """Returns the course without the settings that would overrule the script's changes."""
-    void = {*changed, *(course.pinned.keys() - {*script.adjustable, "lr_scale"})}
+    void = {*changed, *(course.pinned.keys() - {*script.adjustable, *script.first, "lr_scale"})}
     if course.pinned.get("sync_every", script.fragments) < script.fragments:
         void.add("sync_every")
+
+    first = script.first if changed else {}
 
     def kept(settings: Settings) -> Settings:
         names = (name for name in settings if is_same or name == "lr_scale")
@@ -145,8 +149,10 @@ def _following(
         course,
         pinned=kept(course.pinned),
         plans=tuple(
-            replace(plan, changed=kept(plan.changed), reach=None if changed else plan.reach)
-            for plan in course.plans
+            replace(
+                plan, changed={**first, **kept(plan.changed)}, reach=None if changed else plan.reach
+            )
+            for plan in course.plans or [courses.RoundPlan(round=0)] * bool(first)
         ),
         memory=course.memory if is_same else {},
         inner=script.inner or course.inner,

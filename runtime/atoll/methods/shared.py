@@ -130,6 +130,7 @@ class SharedOuter:
         """The script's `sync_every`, which holds unless the course changes it."""
         self.op_number = self.index = 0
         self.inner_settings: Settings = {}
+        self.first_settings: Settings = {}
         self.knew_inner = True  # false after restoring a checkpoint that lacks them
         self.digest = ""
         self.attached = AttachedModel(
@@ -539,6 +540,7 @@ class SharedOuter:
         script = resuming.Script(
             identity=self.state.settings,
             inner=self.inner_settings,
+            first=self.first_settings,
             adjustable={*self._schedule.settings, *self._exchange.settings, *self._step.settings},
             kinds=self._kinds,
             fragments=len(self.layout.fragments),

@@ -21,6 +21,9 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
         (method("StreamingDiLoCo", fragments=3, delay_steps=2), 2),
         (method("DiLoCo", overlap="delayed"), 4),
         (method("SparseLoCo"), 4),
+        (method("Auto", sync_every=3), 4),
+        (method("Auto", sync_every=4, codec="int8"), 4),
+        (method("LocalSGD"), 4),
         (method("DiLoCo", quorum=2), 16),
     ]
     options = {"settings": {"checkpoint_url": str(tmp_path)}, "samples": SAMPLES, "epochs": 1}
@@ -40,9 +43,9 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
         assert not job.unequal()
         total += sum(sum(island.sums) for island in job.islands)
         ended = job.islands[0].method.named_outer_parameters()
-        assert number != 2 or len(job.islands[0].sums) == 2 * 4
+        assert number not in (2, 7) or len(job.islands[0].sums) == 2 * 4
     assert total == sum(range(SAMPLES))
-    assert momenta[::2] == [False, True, True, True, False, False]
+    assert momenta[::2] == [False, True, True, True, False, False, True, False, False]
     for text in ("outer_lr=0.3", "outer_lr=0.7", "dropped the outer momentum", "size=8 (was 4)"):
         assert text in caplog.text
 
