@@ -73,8 +73,9 @@ def test_two_islands_take_half_the_steps_of_an_epoch(tmp_path, library):
     ("library", "processes", "plan"),
     [
         ("huggingface", 2, {"accumulate": 2}),
+        ("huggingface", 2, {"fsdp": True}),
         ("lightning", 2, {"fsdp": True}),
-        ("accelerate", 1, {"accumulate": 2}),
+        ("accelerate", 2, {"accumulate": 2}),
     ],
 )
 def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, plan):

@@ -85,6 +85,7 @@ class Run:
         return self.island == 1 and step == plan.stops_at
 
     def ends(self, model, step, **more):
+        assert not self.plan.fsdp or any(hasattr(p, "full_tensor") for p in model.parameters())
         whole = (p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters())
         data = b"".join(tensor.detach().float().numpy().tobytes() for tensor in whole)
         self.write("end", digest=hashlib.sha256(data).hexdigest(), step=step, **more)
@@ -110,6 +111,20 @@ def linear(optimizer, steps):
     return torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
 
 
+def allow_fsdp_on_cpus():
+    """Accelerate turns FSDP on only for accelerators, though it runs on CPUs too."""
+    from accelerate.state import AcceleratorState, DistributedType
+
+    init = AcceleratorState.__init__
+
+    def with_fsdp(self, *args, fsdp_plugin=None, **kwargs):
+        init(self, *args, **kwargs)
+        if fsdp_plugin is not None:
+            self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+
+    AcceleratorState.__init__ = with_fsdp
+
+
 def huggingface(run):
     import datasets
     import transformers
@@ -118,6 +133,9 @@ def huggingface(run):
 
     plan, callback, more = run.plan, AtollCallback(**run.options), {}
     base, config = transformers.Trainer, transformers.TrainingArguments
+    if plan.fsdp:
+        allow_fsdp_on_cpus()
+        plan.trainer |= {"fsdp": True, "fsdp_config": {"version": 2}}
     if plan.library == "trl":
         import peft
         import tokenizers
