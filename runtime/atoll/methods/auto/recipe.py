@@ -27,6 +27,7 @@ _FEWEST_ROUNDS = 20
 _MOST_STEPS = 500
 """DiLoCo's loss rises beyond this (arXiv 2311.08105)."""
 _LONE_STEPS = 20
+"""A lone island's rounds only serve checkpoints and joiners, which wait for two of them."""
 _ASSUMED_STEPS = 1000
 """A run of unknown length is taken to have this many steps, or to be half done."""
 _SHORT, _LONG = 8, 30
@@ -94,7 +95,7 @@ def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
         free = min(free, max(2, math.ceil(now.exchange_steps)) / _OVERLAPPED)
     free *= math.sqrt(min(1.0, now.step / (_START * now.length)))
     if now.islands == 1:
-        free = max(_LONE_STEPS, _LONE_STEPS * now.exchange_steps)
+        free = max(min(_LONE_STEPS, now.length / 100), _LONE_STEPS * now.exchange_steps)
     # The first timings include warm-ups, so no round is longer than all before it.
     most = min(now.step, now.length / _FEWEST_ROUNDS, _MOST_STEPS)
     return max(math.ceil(min(free, most)), _budgeted_steps(now), now.least_steps)
