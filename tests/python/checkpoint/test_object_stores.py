@@ -2,13 +2,16 @@
 
 import pytest
 import torch
+from ending_jobs import Run
 from test_session_checkpoints import Job
 from test_storage import assert_restores
 
+from atoll.checkpoint import catalog
 from atoll.checkpoint.part_store import PartStore
 from atoll.checkpoint.storage import open_storage
 from atoll.checkpoint.write import Snapshot
 from atoll.errors import CheckpointError
+from atoll_launcher.main import main
 from object_store import object_store
 from states import ORIGIN, Reader, retire, save
 
@@ -97,3 +100,11 @@ def test_writing_recovers_from_a_failing_store(server):
     job.round_over(4)
     assert job.finish(60, last=False)
     assert job.kinds[-1] == "checkpoint"
+
+
+def test_islands_of_one_bucket_write_one_copy_and_roll_back_there(server, tmp_path):
+    url = "s3://runs/job"
+    assert Run(tmp_path, "DiLoCo", 12, CHECKPOINT_URL=url).ends(0) == (12, url)
+    assert [(one.key[0], len(one.own)) for one in catalog.survey(url)] == [(12, 2), (10, 2)]
+    assert main(["rollback", url, "--to=10"]) == 0
+    assert [one.key[0] for one in catalog.survey(url)] == [10]
