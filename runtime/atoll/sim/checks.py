@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from atoll.errors import AtollError, CannotJoin
-from atoll.membership.events import JobEvent
+from atoll.membership.events import JobEvent, Snapshot
 from atoll.membership.messages import ChangeKind, Departure, PeerId, View
 from atoll.membership.op_numbers import IssuedView
 from atoll.sim.engine import Engine, Op, Result
@@ -27,6 +27,8 @@ class Checks:
         self._verdicts: dict[tuple[int, int, int], tuple[PeerId, int]] = {}
         self._topologies: dict[int, tuple[bytes, ...]] = {}
         self._lost_state: set[int] = set()
+        self._rolled_back_in: int | None = None  # the last view before the rollback
+        self._epoch = 0
         self.commits = 0
         self.installs = 0
         self.told = 0  # installs with measured links
@@ -43,6 +45,19 @@ class Checks:
                 raise Violation(f"one line: view {epoch} was issued twice, with other figures")
             base = self._lineage.get(entry.base, 0) if entry.base else epoch
             self._lineage.setdefault(epoch, base)
+
+    def on_saved(self, snapshot: Snapshot) -> None:
+        """Checks that a stored rollback stays, and that no state from before it is held after."""
+        is_rolled_back = any(order.kind == "rollback" for order in snapshot.orders.orders)
+        if is_rolled_back and self._rolled_back_in is None:
+            self._rolled_back_in = self._epoch
+        self._epoch = snapshot.issued[-1].view.epoch
+        if self._rolled_back_in is None:
+            return
+        if not is_rolled_back:
+            raise Violation("rollback: the stored order is lost")
+        if snapshot.holders and snapshot.state_epoch <= self._rolled_back_in:
+            raise Violation(f"rollback: view {self._epoch} holds the state from before it")
 
     def _check_whole_islands(self, view: View) -> None:
         """Checks that a view has every shard of each island, in order and of one incarnation."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from atoll.membership.steering import Order
 from atoll.sim.job import SimulatedJob
 from atoll.sim.leader import Leader
 from atoll.sim.network import SILENCE_S
@@ -184,6 +185,14 @@ class FaultInjector:
         self._world.trace("fault", "the store is lost")
         self._job.lose_store()
         self._world.after(self._world.between(0.05, 1.5), self._start_if_none_leads)
+
+    def roll_back(self) -> None:
+        """Orders a rollback, and lets another fault race with it."""
+        if self._job.leader is not None:
+            self._world.trace("fault", "rollback")
+            values = {"to": 1, "skip_data": False}
+            self._job.leader.drive(Order(kind="rollback", values=values, author="an operator"))
+            self._world.after(self._world.between(0.0, 0.03), self._inject)
 
     def _start_if_none_leads(self) -> None:
         if self._job.leader is None:

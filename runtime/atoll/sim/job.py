@@ -214,6 +214,7 @@ class SimulatedJob:
 
     def _on_saved(self, snapshot: Snapshot) -> None:
         self.checks_of(snapshot.secret).on_issue(snapshot.issued)
+        self.checks_of(snapshot.secret).on_saved(snapshot)
 
     def _tick(self) -> None:
         for leader in (self.leader, *self.deposed):

@@ -25,6 +25,8 @@ DUPLICATED = (0.0, 0.0, 0.02, 0.1, 0.5)
 """Each seed picks one of these as the chance that a control message arrives twice."""
 STORE_LOST = 0.05
 """The coordinator loses its disk once in this fraction of the seeds."""
+ROLLED_BACK = 0.1
+"""An operator rolls the job back once in this fraction of the seeds."""
 STEADY_S = 2.0
 RECOVERY_TIMEOUT_S = 30.0
 """The job must recover within this time after the last fault. The worst case is two 5 s redials."""
@@ -69,6 +71,9 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
         faults = FaultInjector(job, until_s=until_s)
         if extra_random.random() < STORE_LOST:
             world.after(extra_random.uniform(0.5, until_s), faults.lose_store)
+        operator = random.Random(f"rollback {seed}")
+        if operator.random() < ROLLED_BACK:
+            world.after(operator.uniform(0.5, until_s), faults.roll_back)
         world.run_until(until_s + 0.1)
         faults.heal()
         world.trace("fault", "everything is mended")
