@@ -220,10 +220,10 @@ def test_a_job_resumes_from_its_checkpoint(sites, tmp_path, inside, sizes):
     (last,) = {one["shared"] for number in (0, 2) for one in done.records("shared", job=number)}
 
     # The large island comes back small and writes the next checkpoint; then it is large again.
-    for size, began, has_moments in ((small, 4, inside == "ddp"), (large, 5, False)):
+    for size, began in ((small, 4), (large, 5)):
         done = run(sites(f"of-{size}"), [size], large, [job(began + 1, "cut")])
         found = {(one["began"], one["first"], one["has_moments"]) for one in done.records("began")}
-        assert found == {(began, last, has_moments)}, done.logs()
+        assert found == {(began, last, True)}, done.logs()
         (last,) = {one["shared"] for one in done.records("shared")}
 
 
