@@ -27,7 +27,6 @@ def arguments() -> argparse.Namespace:
     add("--batch-size", type=int, default=8, help="samples in a step of a process (8)")
     add("--length", type=int, default=1024, help="most tokens in a sample (1024)")
     add("--lr", type=float, help="peak learning rate (3e-4; with --full 2e-5)")
-    add("--sync-every", type=int, default=4, help="steps between two exchanges (4)")
     add("--ask", help="question to answer before and after (the first held-out one)")
     add("--out", help="folder for the result (without atoll run: finetuned)")
     return parser.parse_args()
@@ -74,10 +73,11 @@ def main(args: argparse.Namespace) -> hf.Trainer:
         train_dataset=train,
         eval_dataset=held_out,
         processing_class=tokenizer,
-        callbacks=[AtollCallback(atoll.LocalSGD, sync_every=args.sync_every, private=args.site)],
+        callbacks=[AtollCallback(private=args.site)],  # the only line for atoll
     )
     asked = args.ask and rows.chat([{"role": "user", "content": args.ask}], tokenizer)
     show("before", trainer, asked or rows.prompt_of(held_out[0]))
+    vars(model).pop("_is_accelerate_prepared", None)  # Else the evaluation prevents DDP.
     trainer.train()
     show("after", trainer, asked or rows.prompt_of(held_out[0]))
     if args.out or "ATOLL_COORDINATOR" not in os.environ:

@@ -2,12 +2,12 @@
 
     python tests/python/examples/finetune_sites.py --model HuggingFaceTB/SmolLM2-135M-Instruct
 
-Each site is a launcher with a folder of its own. The options go to finetune.py. The epoch has only
-82 steps, so the surviving site is held up if the restart takes more than `AWAY_STEPS` of them.
+Each site is a launcher with a folder of its own. The options go to finetune.py.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -27,8 +27,8 @@ from launched import Job, atoll, until  # noqa: E402
 
 IMPORTED = (*forked.TRAINING, "peft", "transformers.trainer")
 PATIENCE_S = 3000
-ROWS, TOTAL_BATCH = 1300, 16
-KILL_STEP, AWAY_STEPS = 26, 4
+ROWS, TOTAL_BATCH = 1300, 8
+KILL_STEP, AWAY_STEPS = 50, 4
 SHIPS = "Star Hope Rose Pearl Eagle Swan Fox Wolf Dawn Storm Queen Crown Lion Moon Bell Oak"
 PORTS = "London Boston Sydney Dublin Venice Naples Lisbon Hamburg"
 GOODS = "salt tea wool coal rice wine oil wood"
@@ -46,7 +46,7 @@ def write_data(folder: Path) -> None:
         return [json.dumps({"text": text}) + "\n" for text in texts]
 
     palm, reef = rows(ships[:12], 1000), rows(ships[12:], 300)
-    files = {"palm": palm, "reef": reef, "all": palm + reef, "held-out": rows(ships, 96)}
+    files = {"palm": palm, "reef": reef, "all": palm + reef, "held-out": rows(ships, 48)}
     for name, lines in files.items():
         (folder / f"{name}.jsonl").write_text("".join(lines))
 
@@ -65,7 +65,9 @@ def plain(folder: Path, options: list[str]) -> tuple[float, float]:
     return losses(run.stdout)
 
 
-def two_sites(folder: Path, options: list[str], *, private: bool) -> tuple[float, float]:
+def two_sites(
+    folder: Path, options: list[str], *, private: bool, hold: bool
+) -> tuple[float, float]:
     """Returns the held-out loss, and the most steps of a site as a share of one site's alone."""
     import peft
     import torch
@@ -76,8 +78,8 @@ def two_sites(folder: Path, options: list[str], *, private: bool) -> tuple[float
 
     def start(site: Path, data: str, *how: str) -> Job:
         words = [*how, __file__, "site", *options, f"--held-out={folder}/held-out.jsonl"]
-        own = [f"--data={folder}/{data}.jsonl", "--batch-size=12", f"--site={data}"]
-        words += own if private else [f"--data={folder}/all.jsonl"]
+        own = [f"--data={folder}/{data}.jsonl", "--batch-size=6", f"--site={data}"]
+        words += own if private else [f"--data={folder}/all.jsonl", "--batch-size=4"]
         return Job(site, *words, cwd=site, imported=IMPORTED)
 
     with start(palm, "palm", "--standalone", "--min-islands=2") as first:
@@ -85,9 +87,11 @@ def two_sites(folder: Path, options: list[str], *, private: bool) -> tuple[float
         with start(reef, "reef", f"--join={address}") as second:
             second.until(lambda: steps_of(reef) == KILL_STEP, PATIENCE_S)
             ((pid,),) = second.alive().values()
+            if hold:
+                (palm / "wait").touch()
             os.kill(pid, signal.SIGKILL)
             second.until((reef / "back").exists, PATIENCE_S)
-            (palm / "go on").touch()
+            (palm / "wait").unlink(missing_ok=True)
             for job in (first, second):
                 assert job.process.wait(PATIENCE_S) == 0, job.log()[-4000:]
     assert [event["signal"] for event in second.events("exited")] == [signal.SIGKILL, 0]
@@ -122,7 +126,7 @@ def run_example(role: str) -> None:
 
     if role == "plain":
         finetune.AtollCallback = lambda *_, **__: finetune.hf.TrainerCallback()
-    site, join = Path.cwd(), finetune.atoll.join
+    site, join, steps_alone = Path.cwd(), finetune.atoll.join, itertools.count(1)
 
     def join_and_tell(*arguments):
         session = join(*arguments)
@@ -133,8 +137,10 @@ def run_example(role: str) -> None:
     def count_step(*_: object) -> None:
         with (site / "steps").open("a") as steps:
             steps.write(".")
-        if role == "site" and steps_of(site) == KILL_STEP + AWAY_STEPS * ("palm" in site.name):
-            until((site / "go on").exists, "the kill, or the other site's return", PATIENCE_S)
+        if site.name.startswith("reef") and steps_of(site) == KILL_STEP:
+            until(lambda: False, "the kill")
+        if (site / "wait").exists() and next(steps_alone) >= AWAY_STEPS:
+            until(lambda: not (site / "wait").exists(), "the other site's return", PATIENCE_S)
 
     finetune.atoll.join = join_and_tell
     register_optimizer_step_post_hook(count_step)
@@ -142,13 +148,15 @@ def run_example(role: str) -> None:
     torch.save(logits_of(trainer.model), "logits.pt")
 
 
-def main(folder: Path, options: list[str]) -> bool:
+def main(folder: Path, options: list[str], *, hold: bool = False) -> bool:
+    """With `hold`, the survivor waits if the restart takes more than `AWAY_STEPS` of its steps.
+    A tiny model would finish its epoch in that time."""
     write_data(folder)
     before, best = plain(folder, options)
     print(f"plain training: held-out loss {before} to {best}", flush=True)
     met = True
     for private in (False, True):
-        after, steps = two_sites(folder, options, private=private)
+        after, steps = two_sites(folder, options, private=private, hold=hold)
         gain = (before - after) / (before - best)
         print(
             f"{private=}: {after}, {gain:.1%} of the gain in {steps:.1%} of the steps", flush=True
