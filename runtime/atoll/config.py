@@ -452,6 +452,9 @@ class SessionSettings:
         "data, nor trains, nor does other work.",
         minimum=0.001,
     )
+    new_data: bool = setting(
+        False, "A resumed job may replace its data by other data, which counts as unread."
+    )
     outlier_ratio: float = setting(
         6.0,
         "This island's Delta is left out if it is this many times as large as the others', and "

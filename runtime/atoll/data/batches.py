@@ -125,6 +125,8 @@ class Source:
     part: DataRank = WHOLE
     island_size: Fraction = Fraction(1)
     """This island's number of processes, divided by the number that the plan assumes."""
+    is_new_data: bool = False
+    """Whether a resumed job may replace a source by another."""
     is_leaving: Callable[[], bool] = lambda: False
     """Returns whether this process has been asked to leave the job."""
     leave: Callable[[], None] = lambda: None
@@ -222,13 +224,24 @@ def open_ledger(source: Source) -> None:
 
 
 def _open_ledger(source: Source) -> None:
-    method, mine = source.method, source.plan
+    from atoll.data import blend
+
+    method, data = source.method, source.loader.dataset
+    mine = replace(source.plan, blend=blend.blend_of(data))
     source.begin()
     job_plan = method.ledger.plan
     if job_plan is not None:
+        if job_plan.is_reblended and job_plan.same_order(mine):
+            mine = replace(mine, blend=job_plan.blend, is_reblended=True)
         if job_plan.is_stored and job_plan.same_order(mine):
             log_changes(arguments_of(job_plan), arguments_of(mine))
-        elif not (_is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan)):
+        elif _is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan):
+            pass
+        elif job_plan.is_stored and job_plan.blend and job_plan.seed == mine.seed:
+            mine, text = blend.changed(method.ledger, mine, data, may_replace=source.is_new_data)
+            then = "begins a new pass" if mine.samples < job_plan.samples else "goes on"
+            logger.warning("the job %s with %s; used samples stay used", then, text)
+        else:
             check_plan(mine, job_plan)
             method.open_ledger(job_plan)  # Another shard group of this process may not have it yet.
             return
@@ -337,6 +350,10 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan) -> Iterator[An
     remaining = batches[cursor.drawn :]
     own = [part(*batch, rank.index, rank.count) for batch in remaining]
     order = order_of(source.loader.dataset, plan.samples)
+    if plan.is_reblended:
+        from atoll.data.blend import order_for
+
+        order = order_for(plan, source.loader.dataset)
     pass_ = Pass(samples=plan.samples, seed=plan.seed, epoch=share.epoch, order=order)
     sizes = sum(relative_size(one.peer) for one in method.ledger.shares if not one.steps)
     members = max(Fraction(1), sizes / source.island_size)

@@ -134,6 +134,9 @@ def opened(ledger: Ledger, plan: Plan) -> Ledger:
     pool: Spans = ((0, plan.samples),)
     if ledger.plan is not None and ledger.plan.same_order(plan):
         pool = _unused(ledger)
+    elif plan.is_reblended:
+        other = on_other_data(ledger, plan)
+        ledger, pool = replace(ledger, epoch=other.epoch, content=""), other.pool
     fresh = replace(ledger, plan=plan, pool=pool, shares=(), ahead=(), late=())
     return assigned(fresh, [share.peer for share in ledger.shares])
 
@@ -369,6 +372,20 @@ def grown(ledger: Ledger, size: int) -> Ledger:
         return ledger
     even = max(plan.parts, size // plan.parts * plan.parts)
     return replace(ledger, plan=replace(plan, grown=even))
+
+
+def on_other_data(ledger: Ledger, plan: Plan) -> Ledger:
+    """Returns the ledger without shares after a change of data. More samples make the running pass
+    longer, and fewer end it."""
+    before = ledger.plan.samples if ledger.plan else 0
+    after = replace(with_lead(ledger, ledger.lead), plan=plan)
+    if plan.samples < before:
+        return replace(
+            after, epoch=ledger.epoch + (not at_start(ledger)), pool=((0, plan.samples),)
+        )
+    return replace(
+        after, pool=union(after.pool, [(before, plan.samples)] * (plan.samples > before))
+    )
 
 
 def with_lead(ledger: Ledger, lead: bool) -> Ledger:

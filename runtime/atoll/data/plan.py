@@ -8,7 +8,7 @@ never waits for a process that has run out of data.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 
 
@@ -37,6 +37,10 @@ class Plan:
     """Whether all batches must be full. Leftover samples then carry over to the next pass."""
     is_stored: bool = False
     """Whether it comes from a checkpoint, so that the script may still change its batches."""
+    blend: str = field(default="", compare=False, repr=False)
+    """The data's sources, and what had been used of each when they last changed (`blend`)."""
+    is_reblended: bool = False
+    """Whether they have changed, so that `blend` gives the order."""
 
     @property
     def size(self) -> int:

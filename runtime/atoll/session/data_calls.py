@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from atoll.collectives.in_flight import Collectives
+    from atoll.config import SessionSettings
     from atoll.session.progress import AttachedMethod
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,8 @@ class DataHost(StreamSession, SiteSession, Protocol):
 
     @property
     def shard(self) -> int: ...
+    @property
+    def settings(self) -> SessionSettings: ...
     @property
     def island(self) -> str: ...
     @property
@@ -176,6 +179,7 @@ class DataCalls:
             ),
             part=part,
             island_size=size,
+            is_new_data=self._session.settings.new_data,
             is_leaving=lambda: self._session.leaving,
             leave=self._leave,
             compare=partial(self._compare_with_oldest, fetch_plan, check_plan),

@@ -51,6 +51,8 @@ class Mixture:
         if len(shapes) > 1:
             raise MisuseError("all sources must have the same length, and targets or none")
         quotas = quotas_of(given)
+        self.parts = list(zip(self._sources, quotas, strict=True))
+        """Each source with its weight as a whole number."""
         self._proportions = Proportions(quotas)
         self._orders = [
             order_of(source, size) for source, size in zip(self._sources, self._sizes, strict=True)

@@ -55,6 +55,13 @@ class Proportions:
             given[chosen] += 1
         self._sources, self._ranks = np.array(sources), np.array(ranks)
 
+    def counts(self, positions: int) -> Integers:
+        """Returns how many of the first `positions` each source gets."""
+        cycles, rest = divmod(positions, len(self._sources))
+        return cycles * self._quotas + np.bincount(
+            self._sources[:rest], minlength=len(self._quotas)
+        )
+
     def __call__(self, positions: Integers) -> tuple[Integers, Integers]:
         """Returns each position's source, and the number of earlier positions of that source."""
         cycles, at = np.divmod(positions, len(self._sources))
