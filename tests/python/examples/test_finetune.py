@@ -12,6 +12,9 @@ import rows
 import tokens
 import transformers as hf
 
+import forked
+from launched import atoll, run_islands
+
 TEMPLATE = (
     "{% for m in messages %}[{{ m.role }}]\n{{ m.content }}<end>{% endfor %}"
     "{% if add_generation_prompt %}[assistant]\n{% endif %}"
@@ -134,3 +137,26 @@ def test_alone_it_learns_an_answer_and_saves_the_model(folder, tmp_path, monkeyp
 @pytest.mark.training
 def test_two_sites_learn_as_much_in_half_the_steps_through_a_kill(folder):
     assert sites.main(folder, [f"--model={folder}/model", "--lr=3e-3"], hold=True)
+
+
+@pytest.mark.processes
+@pytest.mark.training
+def test_two_processes_of_a_site_train_one_model(folder, tmp_path):
+    words = [f"--model={folder}/model", f"--data={folder}/reef.jsonl", "--lr=3e-3"]
+    options = {"islands": 1, "at_least": 1, "imported": sites.IMPORTED, "cwd": tmp_path}
+    before, after = sites.losses(run_islands(tmp_path, finetune.__file__, *words, **options))
+    assert after < before - 0.5
+
+
+@pytest.mark.processes
+@pytest.mark.training
+def test_pretraining_with_a_given_tokenizer_exports_it(folder, tmp_path):
+    words = [f"--tokenizer={folder}/model", f"--data={folder}/all.jsonl", "--cache=cache"]
+    words += ["--checkpoints=run", "--steps=4", "--layers=1", "--held-out=2"]
+    options = {"imported": sites.IMPORTED, "cwd": tmp_path}
+    run = forked.run([sites.ROOT / "examples" / "pretrain.py", *words], **options)
+    assert run.returncode == 0, run.stderr
+    assert atoll("export", "run", "--to=out", **options).returncode == 0
+    generate = hf.pipeline("text-generation", str(tmp_path / "out"))
+    assert generate.tokenizer.decode(generate.model.config.eos_token_id) == "<end>"
+    assert generate("The", max_new_tokens=2)[0]["generated_text"].startswith("The")
