@@ -328,6 +328,10 @@ test-streams: streams  ## token files, also Parquet and in an object store; inst
 test-trainers: $(package_stamp)  ## only the tests of other libraries' trainers (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers $(PYTEST_ARGS)
 
+.PHONY: test-finetune
+test-finetune: $(package_stamp)  ## docs/finetune.md on two sites, beside plain training; downloads a model of 135 M parameters
+	@$(BIN)/python tests/python/examples/finetune_sites.py
+
 # $(call sanitized,folder,before ctest): what a sanitizer reports fails the run, whatever its test does,
 # also when CTEST_ARGS give a test another try.
 sanitized = cd $(1) && rm -rf reports && mkdir reports && reports=$$PWD/reports/of && failed=0; \
