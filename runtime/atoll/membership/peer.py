@@ -358,7 +358,8 @@ class PeerMachine:
             case DrainNotice(message=text):
                 self._drain(text)
             case Orders():
-                self.orders = message
+                if message.last >= self.orders.last:  # A deposed leader may know fewer.
+                    self.orders = message
             case NotLeader(leader=leader, message=text):
                 self.turned_away = text
                 self._stream_lost(leader)

@@ -53,6 +53,11 @@ class Orders:
     orders: tuple[Order, ...] = ()
 
     @property
+    def last(self) -> int:
+        """The number of the newest order, or 0."""
+        return self.orders[-1].number if self.orders else 0
+
+    @property
     def pause(self) -> int:
         """The number of the pause that no resume has followed, or 0."""
         last = [order for order in self.orders if order.kind in ("pause", "resume")][-1:]

@@ -186,12 +186,11 @@ class FaultInjector:
         self._job.lose_store()
         self._world.after(self._world.between(0.05, 1.5), self._start_if_none_leads)
 
-    def roll_back(self) -> None:
-        """Orders a rollback, and lets another fault race with it."""
+    def steer(self, order: Order) -> None:
+        """Gives an order, and lets another fault race with it."""
         if self._job.leader is not None:
-            self._world.trace("fault", "rollback")
-            values = {"to": 1, "skip_data": False}
-            self._job.leader.drive(Order(kind="rollback", values=values, author="an operator"))
+            self._world.trace("fault", str(order))
+            self._job.leader.drive(order)
             self._world.after(self._world.between(0.0, 0.03), self._inject)
 
     def _start_if_none_leads(self) -> None:

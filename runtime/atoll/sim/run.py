@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
+from atoll.membership.steering import Order
 from atoll.sim.checks import Violation
 from atoll.sim.faults import FaultInjector
 from atoll.sim.job import SimulatedJob
@@ -25,8 +27,12 @@ DUPLICATED = (0.0, 0.0, 0.02, 0.1, 0.5)
 """Each seed picks one of these as the chance that a control message arrives twice."""
 STORE_LOST = 0.05
 """The coordinator loses its disk once in this fraction of the seeds."""
-ROLLED_BACK = 0.1
-"""An operator rolls the job back once in this fraction of the seeds."""
+STEERED = 0.1
+"""An operator changes a setting and rolls the job back in this fraction of the seeds."""
+ORDERS = (
+    Order(kind="rollback", values={"to": 1, "skip_data": False}, author="an operator"),
+    Order(kind="set", values={"outer_lr": 0.4}, author="an operator"),
+)
 STEADY_S = 2.0
 RECOVERY_TIMEOUT_S = 30.0
 """The job must recover within this time after the last fault. The worst case is two 5 s redials."""
@@ -72,8 +78,9 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
         if extra_random.random() < STORE_LOST:
             world.after(extra_random.uniform(0.5, until_s), faults.lose_store)
         operator = random.Random(f"rollback {seed}")
-        if operator.random() < ROLLED_BACK:
-            world.after(operator.uniform(0.5, until_s), faults.roll_back)
+        if operator.random() < STEERED:
+            for order in ORDERS:
+                world.after(operator.uniform(0.5, until_s), partial(faults.steer, order))
         world.run_until(until_s + 0.1)
         faults.heal()
         world.trace("fault", "everything is mended")
@@ -102,6 +109,15 @@ def _check_stable(world: World, job: SimulatedJob) -> None:
     world.run_until(world.now_s + (STEADY_S if job.separated else 0.0))
     if _count_view_changes(world, job) > before:
         raise Violation(f"steady: view {job.machine.view.epoch} without any fault")
+
+
+def _check_orders(world: World, job: SimulatedJob) -> None:
+    """Checks that every process comes to know exactly the orders that the leader has stored."""
+    deadline_s = world.now_s + RECOVERY_TIMEOUT_S
+    while job.machine and any(p.machine.orders != job.machine.course[0] for p in job.alive()):
+        if world.now_s > deadline_s:
+            raise Violation("orders: a process has other orders than the coordinator")
+        world.run_until(world.now_s + 0.1)
 
 
 def _count_view_changes(world: World, job: SimulatedJob) -> int:
@@ -138,6 +154,7 @@ def _wait_for_progress(world: World, job: SimulatedJob) -> float:
         elif all(counts[key] >= baseline[key] + 2 for key in baseline):
             took_s = world.now_s - start_s
             _check_stable(world, job)
+            _check_orders(world, job)
             return took_s
     states = ", ".join(
         f"{p.name}: view {p.machine.view.epoch} of {len(p.machine.view.members)}"

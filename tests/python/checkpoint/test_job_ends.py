@@ -107,6 +107,17 @@ def test_another_holder_writes_if_the_writer_dies(tmp_path, kind, islands):
     assert [event["signal"] for event in run.events("exited")].count(signal.SIGKILL) == 1
 
 
+def test_sigterm_does_not_cut_a_checkpoint_that_outlasts_the_time_to_leave(tmp_path):
+    slow = "before_each_file(lambda: time.sleep(0.01 if os.path.exists('go') else 2))"
+    options = {"start": slow, "step": "time.sleep(0.01)", "CHECKPOINT_EVERY": FOREVER}
+    with Run(tmp_path, "DiLoCo", FOREVER, "", LEAVE_S=3, **options) as run:
+        run.until(lambda: run.round)
+        run.process.send_signal(signal.SIGTERM)
+        run.until(lambda: " saving round " in run.log())
+        (tmp_path / "go").touch()
+        assert_holds_the_last_round(run, 0)
+
+
 def test_a_job_with_too_few_islands_saves(tmp_path):
     dies = "if island == 'island-0' and done == 3: die()"
     run = Run(

@@ -14,6 +14,7 @@ from atoll.sim.run import simulate
 SEEDS = 300  # `make simulate` runs 10,000.
 BLOCK = 50
 REGRESSION_SEEDS = [
+    548,
     30212,  # a shard that had missed its island's end reconnected and was taken for a member
     30525,  # a shard that only followed its island departed first, and its reason was reported
     70167,  # a lost joiner returned under the same id and was taken for a leaver
