@@ -1,0 +1,25 @@
+"""A script for the previous release and for this one: upgraded_island.py SECONDS_A_STEP"""
+
+import sys
+import time
+
+import torch
+
+import atoll
+
+torch.manual_seed(0)
+data, model = torch.randn(4000, 4), torch.nn.Linear(4, 1)
+inner = torch.optim.AdamW(model.parameters(), lr=0.01)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(inner, 500)
+with atoll.join() as session:
+    outer = atoll.DiLoCo(session, model, inner, sync_every=5, keep={"schedule": schedule})
+    steps = [int(state["step"]) for state in inner.state.values()]
+    print(f"begins after round {outer.round}, at step {schedule.last_epoch}, with moments {steps}")
+    for x in session.batches(data, batch_size=4, epochs=1):
+        loss = (model(x) - 1).square().mean()
+        loss.backward()
+        inner.step()
+        inner.zero_grad()
+        schedule.step()
+        time.sleep(float(sys.argv[1]))
+        outer.step(loss)
