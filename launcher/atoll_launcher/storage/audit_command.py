@@ -124,7 +124,12 @@ def _check(
     )
     problems, used = [*found.problems], sum(found.positions.values())
     if extent.by_site:
-        lost = "losses are not checked, because a pass skips the data of a site that is away"
+        whole = journal.audit(
+            journals, samples=extent.samples, shards=extent.shards or None, passes=extent.passes
+        )
+        lost = f"none lost in the complete passes ({extent.passes})"
+        if whole.problems:
+            lost = f"some were too few for a step, or their site was away ({whole.problems[0]})"
     elif extent.used:
         lost = "none lost"
         if used != extent.used:

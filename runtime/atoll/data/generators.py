@@ -56,7 +56,8 @@ def seeded(seed: int) -> Iterator[None]:
 
 def generators_of(data: object) -> Iterator[Any]:
     """Yields the generators in an object's attributes, and those that its functions refer to."""
-    waiting, seen = deque([data]), {}
+    waiting = deque([data])
+    seen: dict[int, object] = {}
     while waiting and len(seen) < _MAX_OBJECTS:
         if id(one := waiting.popleft()) not in seen:
             seen[id(one)] = one

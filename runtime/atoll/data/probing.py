@@ -23,6 +23,7 @@ from atoll.data.content import Content, Summary, encode
 from atoll.data.generators import Saved, generators_of, seeded
 
 if TYPE_CHECKING:
+    from atoll.data.order import Integers
     from atoll.data.shards.source import Shards
 
 logger = logging.getLogger(__name__)
@@ -40,7 +41,7 @@ _MAX_NUMBERS = 4096
 _WEIGHTS = np.sin(np.arange(1.0, _MAX_NUMBERS + 1) ** 2)
 
 
-def content_of(dataset: Any, order: Sequence[int] | None = None) -> Content:
+def content_of(dataset: Any, order: Integers | None = None) -> Content:
     """Summarizes a map-style data set, or its samples in `order`. One that has a `fingerprint` is
     not read."""
     if getattr(dataset, "fingerprint", "") or not (

@@ -119,7 +119,8 @@ class IslandLoader:
                 yield send_to_device(batch, self._accelerator.device)
                 if rounds.over:
                     break
-                rounds.look()  # The script has stepped its schedules.
+                rounds.moves_schedules = True  # The script has stepped them.
+                rounds.look()
             rounds.epoch += not rounds.feeds
         if rounds.over:
             self.close()
@@ -164,6 +165,7 @@ class IslandLoader:
         if self._accelerator.sync_gradients:
             loss, self._loss = self._loss, None
             batches = self._accelerator.gradient_accumulation_steps
+            self.rounds.moves_schedules = False
             if not self.rounds.step(None if loss is None else loss / batches):
                 self.close()  # Many scripts leave their loop after the last step.
 

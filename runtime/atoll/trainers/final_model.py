@@ -62,5 +62,5 @@ def best_of_islands(session: Session, own: Copy, loss: float) -> Copy:
     except errors.AtollError as error:
         logger.warning("this island ends with its own best model, not the job's best: %s", error)
         return own
-    pairs = zip(own.items(), flat.split(sizes), strict=True)
+    pairs = zip(own.items(), torch.split(flat, sizes), strict=True)
     return {key: part.clone().view(like.dtype).view(like.shape) for (key, like), part in pairs}

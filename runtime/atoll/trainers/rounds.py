@@ -79,6 +79,8 @@ class TrainerRounds:
         self._shown = contextlib.ExitStack()
         self.over = False
         """Whether the job's last round has ended, or this island has decided to leave."""
+        self.moves_schedules = True
+        """False while the trainer has yet to advance its schedules for the last step."""
         self.epoch = 0
         """The job's pass that the next batch belongs to."""
 
@@ -252,7 +254,7 @@ class TrainerRounds:
             self.steps_done = min(position.steps, self._max_steps - 1)
         total = max(round(position.total_steps or self.job_steps), self.steps_done + 1)
         self.total_steps = self.steps_done if self.over and not self.session.leaving else total
-        for schedule, length in self._schedules:
+        for schedule, length in self._schedules if self.moves_schedules else ():
             step = self.steps_done
             if self._epochs and length and position.samples and not self._rounds:
                 # The position is rounded down to whole samples.

@@ -196,3 +196,12 @@ def test_a_late_reader_defers_its_handover_to_a_joiner():
     for events in [replace(CALM, late=frozenset({0}))] * 3 + [CALM] * 3:
         job.round(events)
     assert len(job.used) == len(set(job.used)) > 12
+
+
+def test_islands_that_come_and_go_skip_no_more_of_an_endless_shard():
+    plan = ShardPlan(shards=1, batch_size=1, steps=4)
+    ledger = ledgers.opened(ledgers.ShardLedger(), plan, [b"a", b"b", b"c"])
+    for joiner in (b"d", b"e", b"f"):
+        ledger = ledgers.advanced(ledger, {}, [b"a", b"b"])
+        ledger = ledgers.advanced(ledger, {}, [b"a", b"b", joiner])
+        assert [[item.step for item in reader.items] for reader in ledger.readers] == [[3]] * 3

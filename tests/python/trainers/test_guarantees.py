@@ -1,13 +1,15 @@
 """What the plain loop guarantees, under every trainer: real jobs of two islands, and SIGKILL."""
 
 import json
+import re
 import signal
 from collections import Counter
 from pathlib import Path
 
 import pytest
-from trainer_job import Job, needs
+from trainer_job import IMPORTED, Job, needs
 
+import launched
 from atoll.data.journal import audit, read
 
 pytestmark = needs("transformers", "accelerate", "lightning", "trl", "peft", "torchtitan")
@@ -111,6 +113,28 @@ def test_the_default_method_survives_a_kill_between_evaluations(tmp_path, librar
     outcome.check_passes(200, passes=2)
     assert len({end["losses"][-1] for end in outcome.ends}) == 1
     assert min(one["rate"] for one in outcome.counted) < 0.1
+
+
+def test_the_default_method_reads_private_streams_to_their_ends(tmp_path):
+    plan = {"rows": [96, 40], "stream": True, "epochs": 2, "options": {"private": True}}
+    outcome = Outcome(tmp_path, "lightning", dies_at=[0, 6], **plan)
+    assert outcome.step
+    assert outcome.used == dict.fromkeys(range(136), 2)
+    assert "none lost in the complete passes (2)" in launched.atoll("audit", tmp_path).stdout
+
+
+def test_a_smaller_island_with_its_own_data_joins(tmp_path):
+    plan = json.dumps({"library": "huggingface", "rows": [160, 40], "returns_at": 3})
+    flags = "--islands=1 --nproc-per-node=2"
+    with Job(tmp_path, SCRIPT, tmp_path, plan, options=flags) as job:
+        job.until((tmp_path / "seen.jsonl").exists)
+        words = "--join", re.search(r"--join (\S+)", job.log())[1]
+        more = {"name": "joiner", "imported": IMPORTED}
+        with launched.Job(tmp_path, *words, SCRIPT, tmp_path, plan, **more) as joiner:
+            assert (job.wait(), joiner.process.wait(60)) == (0, 0), joiner.log()[-3000:]
+    ends = Outcome._lines(tmp_path, "end")
+    assert [end["digest"] for end in ends] == [ends[0]["digest"]] * 3
+    assert audit(read(tmp_path), samples=200, passes=1).problems == ()
 
 
 @pytest.mark.parametrize(("library", "private"), [("huggingface", True), ("lightning", None)])

@@ -273,10 +273,13 @@ class Balancer:
                     held.append((queue, item, item))
                 elif queue.unopened == 1:
                     held.append((queue, Opened(place=item.begin), item))
+        spare = {shard for queue, shard, _ in held if _is_spare(shard, queue)}
         groups = _match(
             takers,
             held,
-            lambda entry, parts: self._gain(entry[1], parts, within_island=within_island),
+            lambda entry, parts: self._gain(
+                entry[1], parts - (entry[1] in spare), within_island=within_island
+            ),
             lambda taker, entry: taker is not entry[0] and taker.peer not in entry[1].refused,
         )
         served: set[ReaderQueue] = set()
@@ -284,7 +287,8 @@ class Balancer:
             if group:
                 served.update(group)
                 giver.items.remove(item)
-                reader_ids = tuple(queue.reader_id for queue in (giver, *group))
+                readers = group if shard in spare else [giver, *group]
+                reader_ids = tuple(queue.reader_id for queue in readers)
                 self._hand_over(giver, [Handover(shard, reader_ids)])
         return [queue for queue in takers if queue not in served]
 
@@ -303,6 +307,16 @@ class Balancer:
             return portion if item.size is None or portion >= self._plan.min_step_size else 0
         step = self._plan.batch_size * self._plan.accumulate
         return portion if portion >= step + item.start // _MAX_SKIP_RATIO else 0
+
+
+def _is_spare(item: Opened, queue: ReaderQueue) -> bool:
+    """Returns whether a reader has a later part of the same shard, as after a lost island.
+
+    It gives the earlier one away whole. Halving it for each joiner would double the skipped
+    samples.
+    """
+    others = (one for one in queue.items if isinstance(one, Opened) and one.place == item.place)
+    return item.end is None and any(one.start > item.start for one in others)
 
 
 def _match(

@@ -39,6 +39,8 @@ class StreamMethod(Protocol):
     @property
     def round(self) -> int: ...
     @property
+    def has_share(self) -> bool: ...
+    @property
     def ledger(self) -> Ledger: ...
     def open_stream(self, plans: Sequence[ShardPlan]) -> None: ...
     def begin_share(self, batches: int) -> None: ...
@@ -185,6 +187,10 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
     `own` selects the ledgers of this island's stream."""
     method, reader, cursor = source.method, source.reader, source.cursor
     turn, steps = method.turn, method.sync_every
+    # If rounds overlap, a joiner has shards one round before its work counts.
+    if method.ledger.lead and not all(cursor.gather(Topic.SHARE, method.has_share)):
+        method.end_round()
+        return
     cursor.begin(turn)
     reader.begin(turn, source.peer, method.stream.sources[own], method.round)
     reader.most_steps = steps
