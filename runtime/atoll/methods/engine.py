@@ -128,7 +128,7 @@ class Rounds:
         self.session.attach(self, shared)
         self.exchange.on_joined()
         self.reset_model()
-        if self.session.restore_own(shared):
+        if self.session.restore_own(shared) and not shared.is_own_ahead:
             self.tally.restore(shared.round)
         if shared.beginning is not None and self.session.sibling.is_first:
             changed = changed_on_resume(shared.course, shared.round)

@@ -29,7 +29,7 @@ from atoll.methods.course import state as courses
 from atoll.methods.exchange import Mean
 from atoll.methods.island.division import Division
 from atoll.methods.island.resharding import why_not_resharded
-from atoll.methods.island.vote import IslandVote
+from atoll.methods.island.vote import IslandVote, Topic
 from atoll.methods.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
 from atoll.methods.keeping.kept_sync import KeptSync
 from atoll.methods.keeping.own_state import OwnState
@@ -131,6 +131,7 @@ class SharedOuter:
         self.op_number = self.index = 0
         self.inner_settings: Settings = {}
         self.first_settings: Settings = {}
+        self.is_own_ahead = False  # the restored own state has steps beyond its round
         self.knew_inner = True  # false after restoring a checkpoint that lacks them
         self.digest = ""
         self.attached = AttachedModel(
@@ -495,7 +496,7 @@ class SharedOuter:
                     self.layout.divide(self._undivided[group], targets)
             self._undivided = None
         resumed, self.knew_inner = self._resumed(values), "inner" in values.get("course", {})
-        for note in resumed.notes:
+        for note in resumed.notes if self.session.shard == 0 else ():
             logger.warning("%s", note)
         self._load_position(resumed.values)
         self._adopt_received()
@@ -513,6 +514,8 @@ class SharedOuter:
 
     def restored_own(self) -> None:
         assert self._own is not None  # set by `register_own_state`
+        # A stop can reach one process at the end of a round, and another a step later.
+        self.is_own_ahead = self.island.any(Topic.STATE, self._own.is_of_mid_round)
         is_state_own = not self._exchange.is_collective
         if is_state_own:  # restore into a buffer that no joiner is reading
             self.state.advance(0, self.state.acquire(0))
@@ -521,7 +524,7 @@ class SharedOuter:
             self.attached.buffers.capture()
             self.write_to_model()
             self.publish()
-        elif self._own.is_of_mid_round:  # Its master weights and buffers are ahead of the round.
+        elif self.is_own_ahead:  # Its master weights and buffers are ahead of the round.
             self.write_to_model()
         if self.kept_sync is not None:
             self.kept_sync.mark_loaded()

@@ -1,59 +1,114 @@
-"""One job of real processes meets a bad island, a pause, a change and a kill."""
+"""One job of real processes goes through every defence and every change."""
 
 import os
+import random
 import signal
 from pathlib import Path
 
 import pytest
 
+from atoll.checkpoint import manifest
 from atoll.data import journal
 from launched import Job, atoll
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = Path(__file__).with_name("steered_island.py")
+BEST_LOSS = 0.3**2 + 0.15**2  # the noise, and half the offset between the two sources
 
 
-@pytest.mark.timeout(240)
-def test_a_job_removes_a_bad_island_and_follows_its_operator(tmp_path):
-    with Job(tmp_path, "--standalone", "--islands=3", "--nproc-per-node=2", SCRIPT) as job:
-        address = job.until(lambda: job.events("listening"))[0]["address"]
+class Steered(Job):
+    def __init__(self, folder, islands, processes, *more):
+        words = ["--standalone", f"--islands={islands}", f"--nproc-per-node={processes}"]
+        super().__init__(folder, *words, SCRIPT, folder, *more, name=f"with-{processes}")
+        self.address = self.until(lambda: self.events("listening"))[0]["address"]
 
-        def order(*words):
-            done = atoll(*words, address)
-            assert (done.returncode, done.stderr) == (0, "")
-            return done.stdout
+    def order(self, *words):
+        done = atoll(*words, self.address)
+        assert (done.returncode, done.stderr) == (0, "")
+        return done.stdout
 
-        def round_of(kind):
-            events = lambda: [e for e in job.events("steered") if e["message"].startswith(kind)]  # noqa: E731
-            return job.until(events)[0]["round"]
+    def round_of(self, kind):
+        """Waits until an order has its round, and returns the rounds before it."""
+        found = self.until(lambda: [e for e in self.events("steered") if kind in e["message"]])
+        return found[0]["round"] - 1
 
-        job.until(lambda: "island-2 was removed" in job.log())
-        order("pause", "--why", "repairs")
-        paused_after = round_of("pause") - 1
-        job.until(lambda: "Paused" in order("status"))
-        job.until(lambda: list(tmp_path.glob(f"checkpoints/shard-1*/round-{paused_after:010}-*")))
-        refused = atoll("set", address, "lr_scale=0.1", "sync_every=0")
+    def until_stored(self, round_):
+        pattern = f"checkpoints/shard-*/round-{round_:010}-*/manifest.json"
+        self.until(lambda: len(list(self.folder.glob(pattern))) >= 2)
+
+    def until_both_train(self):
+        known = len(self.events("round"))
+        self.until(
+            lambda: sum("2 contributed" in e["message"] for e in self.events("round")[known:]) > 2
+        )
+
+    def kill_one(self, rng):
+        joins = len(self.events("joined"))
+        os.kill(rng.choice(self.alive()[f"island-{rng.randrange(2)}"]), signal.SIGKILL)
+        self.until(lambda: len(self.events("joined")) > joins)
+
+
+def diverge_and_roll_back(job, round_):
+    (job.folder / "diverge").touch()
+    job.until(lambda: "The loss jumped" in job.order("status"))
+    (job.folder / "diverge").unlink()
+    job.order("rollback", "--to", round_, "--skip-data")
+    job.until(lambda: job.events("restored"))
+    job.until_both_train()
+
+
+def stop_between_processes(folder):
+    """Makes it look as if the stop had reached only each island's first process in mid-round."""
+    for path in folder.glob("checkpoints/own-*/round-*/manifest.json"):
+        stored = manifest.decode(path.read_bytes())
+        stored.values.pop("mid_round", None)
+        stored.values.update({"mid_round": True} if "-0-of-2" in str(path) else {})
+        path.write_bytes(manifest.encode(stored))
+
+
+def final_loss(folder, monkeypatch, *, faults):
+    monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(folder / "checkpoints"))
+    rng = random.Random(30)
+    with Steered(folder, 2 + faults, 2) as job:
+        job.until_round(20)
+        if faults:
+            job.until(lambda: "island-2 was removed" in job.log())
+            job.kill_one(rng)
+            job.until_both_train()
+        job.order("checkpoint")
+        job.until_stored(healthy := job.round_of("checkpoint"))
+        if faults:
+            diverge_and_roll_back(job, healthy)
+        job.order("pause", "--why", "repairs")
+        job.until_stored(paused := job.round_of("pause"))
+        job.until(lambda: "Paused" in job.order("status"))
+        refused = atoll("set", job.address, "lr_scale=0.1", "sync_every=0")
         assert (refused.returncode, refused.stderr.count("\n")) == (2, 1)
-        order("set", "outer_lr=0.8", "lr_scale=0.01")
-        os.kill(job.alive()["island-0"][1], signal.SIGKILL)
-        job.until(lambda: [e["island"] for e in job.events("joined")].count("island-0") == 2)
-        assert job.events("round")[-1]["round"] == paused_after
-        order("resume")
-        changed = round_of("set")
-        job.until(lambda: any(e["round"] > changed + 1 for e in job.events("report")))
-        order("checkpoint")
-        saved = round_of("checkpoint") - 1
-        job.until(lambda: list(tmp_path.glob(f"checkpoints/shard-1*/round-{saved:010}-*")))
-        assert f"set outer_lr=0.8 lr_scale=0.01 from round {changed}, by " in order("set")
-    assert {event["island"] for event in job.events("outlier")} == {"island-2"}
-    assert [event["island"] for event in job.events("started")].count("island-2") == 1
-    assert not job.events("parity", "healed")
-    losses = [event["loss"] for event in job.events("round")]
-    assert losses[-1] < losses[0]
-    assert max(losses) < 1.5 * losses[0]
-    norms = {
-        (e["island"], e["round"] > paused_after): e["delta_norm"] for e in job.events("report")
-    }
-    assert norms["island-0", True] < 0.05 * norms["island-1", False]
-    assert not journal.audit(journal.read(tmp_path), samples=100_000, passes=0).problems
+        job.order("set", "outer_lr=0.8", "lr_scale=0.2")
+        if faults:
+            job.kill_one(rng)
+        assert job.events("round")[-1]["round"] == paused
+        job.order("resume")
+        changed = job.round_of("outer_lr") + 1
+        job.until_both_train()
+        assert f"set outer_lr=0.8 lr_scale=0.2 from round {changed}, by " in job.order("set")
+    assert {event["island"] for event in job.events("outlier")} <= {"island-2"}
+    assert [event["island"] for event in job.events("started")].count("island-2") == faults
+    if faults:
+        stop_between_processes(folder)
+    with Steered(folder, 2, 3, "more") as larger:
+        assert larger.process.wait(120) == 0, larger.log()
+    assert "lr_scale=0.2 was set during the run" in larger.log()
+    assert not job.events("parity", "healed") + larger.events("parity", "healed", "outlier")
+    audit = journal.audit(journal.read(folder), samples=380_000, passes=0)
+    assert (audit.problems, audit.skipped_rounds > 0) == ((), faults)
+    return float((folder / "loss").read_text())
+
+
+@pytest.mark.timeout(400)
+def test_faults_cost_a_steered_job_less_than_a_percent(tmp_path, monkeypatch):
+    troubled = final_loss(tmp_path / "troubled", monkeypatch, faults=True)
+    calm = final_loss(tmp_path / "calm", monkeypatch, faults=False)
+    assert troubled == pytest.approx(calm, rel=0.01)
+    assert calm == pytest.approx(BEST_LOSS, rel=0.03)
