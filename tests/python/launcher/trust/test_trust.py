@@ -96,7 +96,7 @@ def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
         assert "needs the certificate of" in theirs.stderr
     theirs = atoll("set", "--tls", palm, address, "outer_lr=0.1")
     assert (theirs.returncode, theirs.stderr.count("\n")) == (3, 1)
-    assert "takes the certificate of" in theirs.stderr
+    assert "needs the certificate of" in theirs.stderr
     # The launcher can use that certificate to send its log to the operator.
     log = atoll("logs", "--tls", certs / "operator", address, "palm")
     assert (log.returncode, log.stderr) == (0, "")
