@@ -77,7 +77,6 @@ def main(args: argparse.Namespace) -> hf.Trainer:
     )
     asked = args.ask and rows.chat([{"role": "user", "content": args.ask}], tokenizer)
     show("before", trainer, asked or rows.prompt_of(held_out[0]))
-    vars(model).pop("_is_accelerate_prepared", None)  # Else the evaluation prevents DDP.
     trainer.train()
     show("after", trainer, asked or rows.prompt_of(held_out[0]))
     if args.out or "ATOLL_COORDINATOR" not in os.environ:

@@ -138,6 +138,9 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         if self.rounds.is_training:
             self.rounds.session.report()  # A sign of life for the watchdog.
+        elif args.world_size > 1 and not _caller()["self"].is_fsdp_enabled:
+            # Otherwise accelerate takes an evaluated model as prepared, and trains it without DDP.
+            vars(kwargs["model"]).pop("_is_accelerate_prepared", None)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
