@@ -123,8 +123,6 @@ class ElasticIsland:
         tolerant: bool = False,
         observe: Callable[[Request], None] = lambda request: None,
     ) -> None:
-        if session.settings.min_members > 1:
-            raise MisuseError("min_members is not for elastic islands; use --min-islands")
         given = model if layers is None else list(layers)
         if given is None or not (model is None or layers is None):
             raise MisuseError("pass either a model or layers=")
@@ -160,6 +158,8 @@ class ElasticIsland:
         )
         # Do all slow setup before entering the view, because other workers wait from then on.
         costs, borders = _costs(task, costs, memory_bytes)
+        if session.settings.min_members > 1:
+            raise MisuseError("min_members is not for elastic islands; use --min-islands")
         self._checkpoints = _open_checkpoints(session, outer)
         self.member = Member(
             session.peer_id.hex(),

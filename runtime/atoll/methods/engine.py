@@ -110,6 +110,7 @@ class Rounds:
         self.due = self.sync_every
         """The number of inner steps after which the running round ends."""
         self.just_synced = False
+        self._synced_between_steps = False
         self.stood_in = 0
         self._answer: Answer | None = None
         schedule.open(self)
@@ -143,7 +144,7 @@ class Rounds:
 
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
-        self.just_synced = False
+        self.just_synced, self._synced_between_steps = self._synced_between_steps, False
         self.tally.step(loss)
         steps, stopwatch = self.tally.steps, self.pilot.stopwatch
         self.shared.attached.after_step(steps, steps_of_job=self.shared.course.done.steps)
@@ -430,8 +431,10 @@ class Rounds:
         for. Near that limit it first waits for the ops in flight, so that all islands agree."""
         if not self.pilot.may_end_by(self.running):
             return False
-        if self.schedule.overlaps:
-            self.schedule.finish()
+        was_synced, self.just_synced = self.just_synced, False
+        self.wait_for_ops()
+        self._synced_between_steps |= self.just_synced  # The loop learns of it at its next step.
+        self.just_synced |= was_synced
         return not self.pilot.steps_left()
 
     @property

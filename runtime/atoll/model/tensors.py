@@ -170,5 +170,5 @@ def _has_plain_numbers(parameter: torch.Tensor) -> bool:
 
 
 def _align(parameter: torch.Tensor) -> None:
-    if parameter.data_ptr() % parameter.element_size():
+    if parameter.is_cpu and parameter.data_ptr() % parameter.element_size():
         parameter.data = parameter.data.clone()
