@@ -5,8 +5,10 @@ The background thread holds the interpreter lock only between calls into torch a
 
 from __future__ import annotations
 
+import atexit
 import queue
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
@@ -17,6 +19,15 @@ T_co = TypeVar("T_co", covariant=True)
 
 _POLL_INTERVAL_S = 0.5
 """A waiting thread returns to the interpreter this often, so that Ctrl-C is noticed."""
+_EXIT_WAIT_S = 3.0
+_ends_of_tasks: weakref.WeakSet[threading.Event] = weakref.WeakSet()
+
+
+@atexit.register
+def _wait_for_tasks() -> None:
+    """A thread that is inside torch when the interpreter ends would abort the process."""
+    for finished in list(_ends_of_tasks):
+        finished.wait(_EXIT_WAIT_S)
 
 
 class Flight(Protocol[T_co]):
@@ -46,6 +57,7 @@ class _Task(Generic[T]):
     def __init__(self, work: Callable[[], T]) -> None:
         self._work = work
         self._finished = threading.Event()
+        _ends_of_tasks.add(self._finished)
         self._value: T | None = None
         self._error: BaseException | None = None
 

@@ -184,9 +184,7 @@ class Method:
         last step.
         """
         with contextlib.ExitStack() as stack:
-            stack.enter_context(
-                self.rounds.session.collectives.activity.working("evaluating or saving")
-            )
+            stack.enter_context(self.rounds.session.activity.working("evaluating or saving"))
             stack.enter_context(self.rounds.copies.set_aside())
             for fragment, state in self.rounds.shared.by_fragment():
                 stack.callback(fragment.show(state.theta))

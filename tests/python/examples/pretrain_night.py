@@ -24,6 +24,7 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.append(str(ROOT / "tests" / "python"))
 
 import forked  # noqa: E402
+from atoll.checkpoint.peek import stored_values  # noqa: E402
 from launched import Job, atoll  # noqa: E402
 
 SYNC_EVERY = 5
@@ -77,10 +78,11 @@ def night(folder: Path, options: list[str], *, own: bool = True, imported=forked
     with start("second", stopped + 3, f"--logits={folder / 'logits.pt'}") as job:
         assert job.process.wait(PATIENCE_S) == 0, job.log()[-4000:]
         assert f"restored round {stopped} " in job.log(), job.log()[-4000:]
-        assert stored_round(job) == stopped + 3
+        last = stored_round(job)
+        assert stored_values(str(url))["course"]["done"][0] == SYNC_EVERY * (stopped + 3)
     logs = "".join(path.read_text() for path in sorted(folder.glob("*/island-?.0.log")))
     losses = {int(n): float(x) for n, x in re.findall(r"round (\d+): validation loss (.+?),", logs)}
-    say(f"resumed and finished; validation loss {losses[min(losses)]} to {losses[stopped + 3]}")
+    say(f"resumed and finished; validation loss {losses[min(losses)]} to {losses[last]}")
 
     export = atoll("export", url, "--to", folder / "model", imported=imported, timeout=PATIENCE_S)
     assert export.returncode == 0, export.stderr

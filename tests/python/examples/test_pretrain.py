@@ -42,6 +42,7 @@ def options(tmp_path):
 def launcher(tmp_path, options):
     islands = ["--islands=2", "--nproc-per-node=2", "--threads=1", "--max-restarts=5"]
     script = [str(SCRIPT), *options, "--steps", str(STEPS), "--warm-up", str(WARM_UP)]
+    script.append("--method=diloco")  # Its rounds block, so each has one learning rate.
     running = Launcher(tmp_path, ["run", "--standalone", "--plain", *islands, *script])
     yield running
     running.close()
@@ -116,5 +117,8 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(laun
 
 
 @pytest.mark.slow
-def test_after_a_kill_a_stop_and_a_resume_transformers_has_the_jobs_logits(tmp_path, options):
-    night(tmp_path, [*options, "--layers=4", "--method=streaming"])
+@pytest.mark.parametrize(
+    "more", [[], ["--layers=4", "--method=streaming"]], ids=["auto", "streaming"]
+)
+def test_after_a_kill_a_stop_and_a_resume_transformers_has_the_jobs_logits(tmp_path, options, more):
+    night(tmp_path, [*options, *more])

@@ -64,7 +64,7 @@ class Helm:
         rounds.finish()
         self._tell()
         if self._is_paused(halts):
-            with self._session.collectives.activity.working(PAUSED, math.inf):
+            with self._session.activity.working(PAUSED, math.inf):
                 while self._is_paused(halts):
                     time.sleep(_POLL_S)
             self._session.progress.began_s = time.monotonic()

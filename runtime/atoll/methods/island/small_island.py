@@ -86,7 +86,7 @@ class SmallIslandMethod:
     def shared_weights(self) -> Iterator[None]:
         rounds = self._methods[0].rounds
         with contextlib.ExitStack() as stack:
-            stack.enter_context(rounds.session.collectives.activity.working("evaluating or saving"))
+            stack.enter_context(rounds.session.activity.working("evaluating or saving"))
             stack.enter_context(rounds.copies.set_aside())
             stack.enter_context(rounds.shared.attached.buffers.shown())
             for name, theta in self._theta().items():

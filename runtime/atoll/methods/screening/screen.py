@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+import struct
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,7 @@ PROBATION_ROUNDS = 100
 _RECOVERY_STEPS = 10
 """Outliers this soon after a reset belong to the same fault. They were staged before it, or come
 from the large first steps of a fresh optimizer."""
+_PAIR = struct.Struct("<ff")
 _MOMENTS = {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "square_avg", "momentum_buffer"}
 """Optimizers create this state again if it is missing. Other state may hold weights."""
 
@@ -109,10 +111,12 @@ class Screen:
         samples = [norms.sample_of(part).to(own.device) for part in parts]
         if not samples or samples[0].shape != own.shape:
             return math.nan
-        products = norms.products(own, sum(samples[1:], samples[0]))
-        finite = [value if math.isfinite(value) else math.nan for value in products]
-        dot, ours, theirs = (self._shared.island.sum(Topic.SIZES, value) for value in finite)
-        return dot / math.sqrt(ours * theirs) if ours * theirs > 0 else math.nan
+        dot, ours, theirs = norms.products(own, sum(samples[1:], samples[0]))
+        # One gather suffices for the mean of the processes' cosines, weighted by their lengths.
+        word = int.from_bytes(_PAIR.pack(dot, math.sqrt(ours * theirs)))
+        pairs = [_PAIR.unpack(w.to_bytes(8)) for w in self._shared.island.gather(Topic.SIZES, word)]
+        dots, lengths = (float(sum(column)) for column in zip(*pairs, strict=True))
+        return dots / lengths if 0 < lengths < math.inf else math.nan
 
     # --- afterwards -------------------------------------------------------------------------------
 

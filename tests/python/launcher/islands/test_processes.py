@@ -70,7 +70,9 @@ def test_islands_get_their_environment_and_arguments(coordinator, script, join):
         assert leads_its_session
         assert f"{name} | 0 0 1 1 127.0.0.1 True\n" in out, "as torchrun would set them"
         assert env.pop("ATOLL_HELD_STATE").startswith("/proc/")
+        assert env.pop("ATOLL_LAUNCHER_SOCKET").startswith("atoll-")
         assert env == {
+            "ATOLL_CHECKPOINT_FOLDER": str(launcher.log_dir / "checkpoints"),
             "ATOLL_COORDINATOR": coordinator.address,
             "ATOLL_JOB": "lagoon",
             "ATOLL_ISLAND": name,

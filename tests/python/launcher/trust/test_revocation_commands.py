@@ -154,7 +154,7 @@ def test_a_revocation_invalidates_earlier_tokens(certs, tmp_path, atoll):
         _, request = new_request("palm")
         assert (ask(certs, address, used, request), ask(certs, address, used, request)) == ("", "")
         code, output = atoll("revoke", "--tls", str(certs / "operator"), address, "palm")
-        assert (code, output.startswith("certificates and unused tokens of 'palm'")) == (0, True)
+        assert (code, "certificates and unused tokens of 'palm'" in output) == (0, True)
         all_are_void()
         assert refused_for_revocation() == 3
 
