@@ -120,7 +120,7 @@ class Pairs(Exchange[GroupData]):
 
         If the view changes before any arrives, it retries with the partners of the new view.
         """
-        clock = self.shared.session.activity.link_clock
+        clock = self.shared.session.collectives.activity.link_clock
         deadline = clock() + self.deadline_s
         while True:
             if size is not None:
@@ -344,7 +344,7 @@ class PairSwap:
         may have moved on to the new view. Transfers started before the change fail by themselves.
         """
         while True:
-            remaining_s = deadline - self.session.activity.link_clock()
+            remaining_s = deadline - self.session.collectives.activity.link_clock()
             try:
                 handle.wait(max(0.001, min(_POLL_INTERVAL_S, remaining_s)))
             except errors.DeadlineExceeded:

@@ -170,7 +170,7 @@ class KeptSync:
 
     def _wait_for(self, round_: int) -> KeptSnapshot | None:
         """Waits for a member's snapshot of this round or a later one. Returns None on timeout."""
-        activity = self._session.activity
+        activity = self._session.collectives.activity
         began, began_stall = time.monotonic(), activity.clock()
         serves = False
 
@@ -220,6 +220,6 @@ class KeptSync:
             place=place,
             wanted=wanted,
             most_bytes=self._keep.most_bytes,
-            end=self._session.activity.clock() + self._session.settings.op_timeout_s,
+            end=self._session.collectives.activity.clock() + self._session.settings.op_timeout_s,
         )
         return None if fetched is None else snapshot_from(*fetched)
