@@ -21,6 +21,7 @@ from torch.distributed.fsdp import fully_shard
 
 import atoll
 from atoll.data import batches
+from atoll.data.blend import blend_of
 from atoll.methods.island import memory as island_memory
 
 SAMPLES, STEPS, BATCH = 211, 4, 4
@@ -64,7 +65,7 @@ def with_data(session, outer, model, steps, record, stream=False, half_open=Fals
 
         def open_ledger(source):
             """The first shard group has fetched its state later than the others, with the plan."""
-            outer.rounds.open_ledger(source.plan)
+            outer.rounds.open_ledger(replace(source.plan, blend=blend_of(source.loader.dataset)))
             shared = outer._methods[1].rounds.shared
             shared.ledger = replace(shared.ledger, plan=None)
             usual(source)

@@ -45,7 +45,7 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
     def joiner(session):
         joiner_ids.append(session.peer_id)
         ready = session._client.ready
-        session._client.ready = lambda: (ready(), is_ready.set())
+        session._client.ready = lambda *offer: (ready(*offer), is_ready.set())
         return train_until(STEPS, batch, *replica(session, batch))
 
     def member(session):
