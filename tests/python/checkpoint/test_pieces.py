@@ -67,7 +67,7 @@ def test_missing_and_inconsistent_pieces_are_refused():
     flat = Piece(shape=(3, 2), offsets=(0,))
     other = Piece(shape=(4, 2), offsets=(2, 0))
     cases: list[tuple[Parts, str]] = [
-        (parts[:1], "of w there are 4 of 6 elements"),
+        (parts[:1], "w has 4 of 6 elements"),
         ([parts[0], ({"w": none}, parts[1][1])], "cannot be put together"),
         ([parts[0], ({}, {"w": whole})], "in one part and not in another"),
         ([({}, {"w": whole}), parts[0]], "in one part and not in another"),

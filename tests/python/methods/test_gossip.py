@@ -122,7 +122,7 @@ def test_settings_outside_are_refused_with_the_bound():
 
 def test_a_transfer_that_completes_just_after_a_poll_counts():
     session, vector = Mock(), torch.ones(3)
-    session.view.epoch = 1
+    session.view.epoch, session.collectives.activity.link_clock = 1, time.monotonic
     handle = session.exchange.return_value
     handle.target, handle.done.return_value = vector, True
     handle.wait.side_effect = [DeadlineExceeded("the poll timed out"), None, None]

@@ -3,6 +3,7 @@
 import threading
 import time
 import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -98,8 +99,9 @@ def test_a_joiner_waits_for_a_step_that_is_being_packed(monkeypatch):
     past = past_steps.PastSteps(Beside(), "int8", most_bytes=8000, awaits_lost=True)
     past.record(0, "a", "b", mean := torch.randn(1000), alone=True)
     way = {"here": {0: "a"}, "there": {0: "b"}, "sizes": [8000], "end": time.monotonic() + 60}
+    ops = SimpleNamespace(activity=SimpleNamespace(clock=time.monotonic))
     replayed = past_steps.replay_missed_steps(
-        None, [b"x"], after=3, step=lambda _, x: taken.append(x), **way
+        ops, [b"x"], after=3, step=lambda _, x, changed: taken.append(x), **way
     )
     assert replayed == (1, 16 + mean.nbytes)
     assert torch.equal(taken[0], mean)

@@ -49,7 +49,8 @@ class Auto(Method):
 
     Give the inner optimizer the learning rate that data parallelism would have with the batches of
     all islands together. All members hold the same outer state, and churn is handled as in
-    `DiLoCo`. docs/auto.md explains the choices.
+    `DiLoCo`. docs/auto.md explains the choices. Assigning to `outer_lr`, `outer_momentum` or
+    `codec` fixes that setting for the job.
     """
 
     outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
@@ -153,6 +154,7 @@ class Auto(Method):
         )
 
     def step(self, loss: torch.Tensor | float | None = None) -> None:
+        """Works like `Method.step`, and records new decisions."""
         super().step(loss)
         session, plans = self.rounds.session, self.rounds.pilot.course.plans
         if session.shard == 0 and (new := [one for one in plans if one.round > self._recorded]):
