@@ -150,6 +150,9 @@ class AccessControl:
                 "this coordinator signs no certificates; it was started without --authority",
             )
             raise AssertionError("abort raises")
+        # Certificates count whole seconds, so one from the second of a revocation would be void.
+        valid_from_s = math.floor(max(self._revoked().values(), default=0.0)) + 1.01
+        await asyncio.sleep(min(1.01, valid_from_s - time.time()))
         term = await self._term_or_abort(context)
         enrollment = Enrollment(token=request.token, island=request.island, request=request.request)
         now = datetime.now(UTC)

@@ -173,4 +173,5 @@ def test_a_revocation_invalidates_earlier_tokens(certs, tmp_path, atoll):
         all_are_void()
         assert enroll(reed, "reed")[0] == 0
         assert enroll(make_token(certs, address, "palm", "15m"), "palm")[0] == 0
-        assert atoll("status", "--tls", "out-palm", address)[0] == 0
+        code, output = atoll("status", "--tls", "out-palm", address)
+        assert code == 0, output
