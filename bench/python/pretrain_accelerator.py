@@ -137,6 +137,7 @@ class LauncherRun:
         self.peak_bytes = 0
         command = [sys.executable, "-m", "atoll_launcher", "run", "--standalone", "--islands=2"]
         command += [f"--max-restarts={int(case.kills)}", "--plain", "--metrics-port=-1"]
+        command.append("--no-local-checkpoints")
         command += [f"--events={self._events}", f"--log-dir={folder / 'logs'}"]
         if case.processes > 1:
             command.append(f"--nproc-per-node={case.processes}")

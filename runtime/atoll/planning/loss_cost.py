@@ -6,18 +6,18 @@ import math
 
 _MEASURED = {
     "data-parallel": 0.0,
-    "auto": 0.10,
-    "diloco": 0.15,
+    "auto": 0.11,
+    "diloco": 0.16,
     "streaming": 0.15,
-    "sparseloco": 0.30,
-    "noloco": 0.15,
+    "sparseloco": 0.46,
+    "noloco": 0.16,
 }
 """The loss above data parallelism's with 4 islands and `_ROUNDS` rounds."""
 _ROUNDS = 27
 _BY_ROUNDS = 2 / 3
 """The cost falls with this power of the rounds, as Auto's does between its two budgets."""
-_BY_TOKENS = 6
-"""1 % of loss takes about this many per cent more tokens."""
+_BY_TOKENS = 4
+"""In the medium study, data parallelism's loss is 19 % higher after half the tokens: 1.19^4 = 2."""
 
 
 def loss_cost(method: str, *, islands: int, rounds: float) -> float:
