@@ -84,7 +84,7 @@ def put_into(page: Path, name: str, text: str) -> None:
     """Replaces what stands between `<!-- name -->` and `<!-- end -->`, if the page exists."""
     if page.exists():
         between = re.compile(rf"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-        page.write_text(between.sub(lambda _: text + "\n", page.read_text()))
+        page.write_text(between.sub(lambda _: text + "\n", page.read_text(), count=1))
 
 
 def plot(results: Sequence[Result], path: Path) -> None:

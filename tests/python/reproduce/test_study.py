@@ -14,7 +14,7 @@ STUDY = Path(__file__).parents[3] / "bench/python/reproduce/study.py"
 @pytest.mark.slow
 def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     page = tmp_path / "results.md"
-    page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n")
+    page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n<!-- end -->\n")
     command = [sys.executable, STUDY, "smoke", "--out", tmp_path / "results", "--cache", tmp_path]
     for more in (["--arms", "data-parallel"], []):
         done = subprocess.run([*command, *more], capture_output=True, text=True, check=False)
@@ -25,3 +25,4 @@ def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     assert loss < 0.7 * auto["curve"][0][2]
     assert 0 < sent < 60 * 2 * auto["parameters"] / 25
     assert "| auto-2 |" in page.read_text()
+    assert "after" in page.read_text()
