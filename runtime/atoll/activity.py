@@ -129,7 +129,7 @@ class Activity:
 
     @property
     def work(self) -> str:
-        """What the process is doing instead of training, or ""."""
+        """The name of the work that interrupts training, or ""."""
         silent_s = self._now() - self._sign_s
         for what, limit_s in reversed(self._work.copy().values()):
             if silent_s < limit_s:

@@ -49,7 +49,7 @@ def is_refusal(error: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """What the islands of one launcher leave behind.
+    """Tracks what the islands of one launcher have stored.
 
     Attributes:
         newest: Names the newest whole checkpoint.

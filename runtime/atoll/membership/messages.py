@@ -131,7 +131,7 @@ class Heartbeat:
     steps: int = 0
     """From a peer: counts its program's optimizer steps and other signs of life."""
     work: str = ""
-    """What the peer does instead of training. In the coordinator's answer: what any peer does."""
+    """The work that interrupts the peer's training. The coordinator answers with any peer's."""
     waiting: bool = False
     """From a peer: whether it is waiting for other peers."""
     training: bool = False

@@ -47,7 +47,7 @@ class Helm:
         """Applies the round's `lr_scale`, and tells the coordinator if the course has changed."""
         rounds, course = self._rounds, self._rounds.pilot.course
         self.rate.adjust(rounds.pilot.changed)
-        if self._halted is None:  # Of the past, only a pause that still lasts concerns a joiner.
+        if self._halted is None:  # A joiner skips past orders, except a pause that still lasts.
             past = [o for o in course.log if o.round <= rounds.round and o.kind != "pause"]
             self._halted = max((order.number for order in past), default=0)
         self._tell()
