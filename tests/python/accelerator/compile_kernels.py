@@ -14,7 +14,6 @@ from functools import partial
 from types import SimpleNamespace
 
 os.environ.pop("TRITON_INTERPRET", None)
-# ruff: noqa: E402
 import torch
 import triton
 from triton.backends.compiler import GPUTarget
