@@ -158,9 +158,10 @@ class WorkerCheckpoints:
             site.fit_to_disk(sum(owned), 0)
 
     def _may_write(self, worker: StageWorker, layout: Layout) -> bool:
-        """Returns whether this worker has state to save and no outer round is pending."""
+        """Returns whether this worker has sound state to save and no outer round is pending."""
         is_due = self._outer is not None and self._outer.due(worker.step, worker.rounds)
-        return worker.name in layout.workers and worker.step > 0 and not is_due
+        is_held = worker.name in layout.workers and worker.step > 0
+        return is_held and not (is_due or worker.is_spoiled)
 
     def _take_snapshot(self, worker: StageWorker, layout: Layout) -> Snapshot:
         """Copies the owned vshards to the host, as this worker's part of a checkpoint."""

@@ -62,7 +62,7 @@ from atoll.elastic.stage_worker import Shard, StageWorker
 from atoll.elastic.step import StepCommitter, compute
 from atoll.elastic.task import Task
 from atoll.elastic.transition import even_costs, first_layout, improve, require_fit
-from atoll.errors import GateClosed, MismatchError
+from atoll.errors import GateClosed, MismatchError, NotFinite
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -209,6 +209,11 @@ class Member:
     def _finish(self) -> Program[None]:
         yield from self._synchronize()
         yield Gather(what="finish", text=dump())
+        if self._outer is not None and self.worker.is_spoiled:
+            raise NotFinite(
+                "this island ends with parameters that are not finite, and has not stored them; "
+                "take the model of another island, or resume from the checkpoints"
+            )
 
     def _step(self) -> Program[float]:
         while True:

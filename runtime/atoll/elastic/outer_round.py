@@ -56,7 +56,7 @@ from atoll.elastic.requests import (
 from atoll.elastic.roster import LATE, Announcement, Participant, Roster, first_round, home, roster
 from atoll.elastic.routes import Route, group_by_pair
 from atoll.elastic.stage_worker import Shard, StageWorker
-from atoll.errors import DeadlineExceeded, MismatchError
+from atoll.errors import DeadlineExceeded, MismatchError, NotFinite
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -200,6 +200,11 @@ class OuterRound:
     def _exchange(self, participants: Roster) -> Program[bool]:
         """Exchanges, commits and applies the round. Returns False if a message was corrupted."""
         leader = participants.state_holder.announcement
+        if not participants.state_holder.finite:
+            raise NotFinite(
+                f"no island has finite parameters after step {leader.step}; look at the data and "
+                "the learning rate, and resume from the checkpoints, which are older than that"
+            )
         numbers = self.settings.groups(len(participants.contributors), leader.rounds)
         groups = [[participants.contributors[number] for number in each] for each in numbers]
         joins = any(each.name == self.settings.island for each in participants.joiners)

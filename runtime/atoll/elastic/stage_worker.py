@@ -103,6 +103,8 @@ class StageWorker:
         """The number of applied steps, which is also the index of the running one."""
         self.rounds = 0
         """Counts the worker's outer rounds; LATE until a late island has joined."""
+        self.is_spoiled = False
+        """Whether a gradient was not finite since the state was last replaced."""
         self.vectors = task.vectors if task.outer is None else (*task.vectors, *task.outer.vectors)
         self.layers: dict[int, Layer] = {}
         self._stages: tuple[tuple[int, int], ...] = ()
@@ -372,7 +374,7 @@ class StageWorker:
         """Records that all held vshards were overwritten with the state of this step."""
         for state in (*self.owned.values(), *self.backups.values()):
             state.version = step
-        self.step, self.rounds = step, rounds
+        self.step, self.rounds, self.is_spoiled = step, rounds, False
         self._versions = dict.fromkeys(self._versions, -1)
         self._begin_step()
 

@@ -15,7 +15,7 @@ from atoll.elastic import flat, outer
 from atoll.elastic.identity import key
 from atoll.elastic.keyed import generator
 from atoll.elastic.reference_run import ReferenceRun
-from atoll.errors import MisuseError
+from atoll.errors import MisuseError, NotFinite
 from atoll.methods import gossip
 
 pytestmark = [pytest.mark.training, pytest.mark.simulation]
@@ -235,14 +235,31 @@ def test_draining_and_restarting_preserve_an_exchange_in_flight(name, seed, tmp_
     assert ours == expected
 
 
+def with_nan(task, at):
+    return replace(task, batch=lambda step, mb: task.batch(step, mb) / (step != at))
+
+
 def test_an_island_with_nan_does_not_spread_it_and_is_healed():
     tasks = tasks_of("diloco", "ab")
-    finite_batch = tasks["a"].batch
-    tasks["a"] = replace(tasks["a"], batch=lambda step, mb: finite_batch(step, mb) / (step != 2))
+    tasks["a"] = with_nan(tasks["a"], 2)
     job = OuterJob(1, {"a": 2, "b": 2}, tasks=tasks)
     job.world.run()
     assert {str(loss) for loss in job.world.islands["a"].losses[4].values()} == {"nan"}
     assert all(x.isfinite().all() for s in states(job).values() for x in s.vectors().values())
+
+
+@pytest.mark.parametrize(
+    ("spoiled", "steps", "message"), [("ab", 6, "no island has finite"), ("a", 3, "island ends")]
+)
+def test_nan_that_no_round_heals_is_an_error_and_is_not_stored(spoiled, steps, message, tmp_path):
+    sound = tasks_of("diloco", "ab")
+    tasks = sound | {name: with_nan(sound[name], 2) for name in spoiled}
+    with pytest.raises(NotFinite, match=message):
+        OuterJob(1, {"a": 2, "b": 2}, tasks=tasks, folder=tmp_path, steps=steps).world.run()
+    again = OuterJob(2, {"a": 2, "b": 2}, tasks=sound, folder=tmp_path, letter="x")
+    again.world.run()
+    assert min(again.world.islands["a"].losses) == 3
+    assert all(x.isfinite().all() for s in states(again).values() for x in s.vectors().values())
 
 
 @pytest.mark.parametrize(
