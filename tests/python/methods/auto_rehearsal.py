@@ -9,22 +9,31 @@ from itertools import count
 from atoll.methods.auto.policy import AutoPolicy
 from atoll.rounds.course import state
 from atoll.rounds.course.report import RoundReport, Timing
-from atoll.rounds.course.settings import Settings
+from atoll.rounds.course.settings import SLOW, Settings
 from atoll.rounds.work import Work
 
 
 def rehearse(
-    policy: AutoPolicy, steps: int, steps_s: Sequence[float], exchange_s: Callable[[str], float]
+    policy: AutoPolicy,
+    steps: int,
+    steps_s: Sequence[float],
+    exchange_s: Callable[[str], float],
+    served: Callable[[int], int] = lambda round_: 0,
 ) -> Iterator[Settings]:
-    """Yields each round's settings. `steps_s` is by island, and `exchange_s` by codec."""
+    """Yields each round's settings. `steps_s` is by island, `exchange_s` by codec, and the bytes
+    `served` to joiners by round."""
     course, last_s = state.Course(plans=(state.RoundPlan(round=0, changed=policy.first),)), 0.0
     for round_ in count():
         if course.done.steps >= steps:
             return
         yield (now := course.plan_of(round_).changed)
-        report = RoundReport(work=Work(now["sync_every"]), goal=Work(steps))
+        timing = Timing("", 0.0, last_s, len(steps_s) ** -0.5, served_bytes=served(round_))
         reports = [
-            replace(report, timing=Timing(f"island-{n}", step_s, last_s, len(steps_s) ** -0.5))
+            RoundReport(
+                work=Work(now.get(SLOW, {}).get(f"island-{n}", now["sync_every"])),
+                goal=Work(steps),
+                timing=replace(timing, island=f"island-{n}", step_s=step_s),
+            )
             for n, step_s in enumerate(steps_s)
         ]
         course, last_s = state.counted(course, reports), exchange_s(now["codec"])

@@ -22,9 +22,9 @@ from atoll.rounds.course.settings import check
 from atoll.rounds.vectors import encoded, lossless
 
 
-def rounds_of(steps, cost, *, speeds=(1, 1, 1, 1), **options):
+def rounds_of(steps, cost, *, speeds=(1, 1, 1, 1), served=lambda round_: 0, **options):
     policy = AutoPolicy(numel=1 << 20, **options)
-    return list(rehearse(policy, steps, speeds, lambda codec: cost * codec_bits(codec) / 2.125))
+    return [*rehearse(policy, steps, speeds, lambda c: cost * codec_bits(c) / 2.125, served)]
 
 
 @settings(derandomize=True, max_examples=30, deadline=None)
@@ -42,6 +42,21 @@ def test_a_budget_is_used_up_and_spent_early():
     assert 365 <= len(lengths) <= 376
     assert lengths[5] == 1 < lengths[100] < lengths[300]
     assert len(rounds_of(1500, 0.1, budget=100 * 1.5 * 2.125 / 8 * 2**20)) in range(97, 101)
+
+
+def test_joiners_and_slow_islands_count_against_a_budget():
+    each = int(1.5 * 2.125 / 8 * 2**20)
+    joined = rounds_of(1500, 0.1, budget=300 * each, served=lambda n: 20 * each * (n in (9, 99)))
+    assert len(joined) in range(256, 261)
+    slowed = rounds_of(1500, 0.1, budget=1 / 30, speeds=(1, 1, 1, 2))
+    assert len(slowed) == pytest.approx(375 * 7 / 8, rel=0.04)
+
+
+def test_joiners_that_use_up_the_budget_do_not_end_the_exchanges():
+    calm = rounds_of(1500, 0.1, budget=1 / 30)
+    joined = rounds_of(1500, 0.1, budget=1 / 30, served=lambda n: 1 << 30 if n == 200 else 0)
+    longest = [max(one["sync_every"] for one in rounds[:-9]) for rounds in (calm, joined)]
+    assert longest[0] < longest[1] <= 2.2 * longest[0]
 
 
 @pytest.mark.parametrize("cost", [2, 16, 80])

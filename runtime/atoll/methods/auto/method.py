@@ -84,7 +84,7 @@ class Auto(Method):
         suit it. See `DiLoCo` for further arguments and errors.
 
         Args:
-            budget: The bytes that an island's exchanges may send in the whole run, such as 500e9.
+            budget: The bytes that an island may send in the whole run, such as 500e9.
                 A value up to 1 is a part of what data parallelism would send in bf16.
             steps: The run's length, if the loop does not use `Session.batches`.
             codec: "fp32" turns compression off.

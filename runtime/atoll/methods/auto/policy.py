@@ -23,6 +23,9 @@ _SLOWER = 1.4
 """An island takes fewer steps if its steps last this many times as long as the fastest's."""
 _FIRST_ROUNDS = 2
 """These rounds are planned before any report."""
+_LEAST_PACE = 0.3
+"""However much joiners have fetched, exchanges go on at this part of the budget's mean pace. That
+is about half of the pace planned for the end of a run."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -49,6 +52,8 @@ class AutoPolicy:
         timed = course.plan_of(round_ - 3).changed.get("codec", recipe.COARSE)
         memory = _remembered(course.memory, [r.timing for r in reports if r.timing], _bits(timed))
         memory.setdefault("sent", _FIRST_ROUNDS * self._bytes(self.first["codec"], islands))
+        if self.budget is not None:
+            memory |= _other_costs(memory, reports)
         given = {**self.given, **course.pinned}
         step = course.done.steps + course.steps_of(round_ - 1, 1)
         total = progress_of(course.done, course.goal).total_steps
@@ -81,9 +86,12 @@ class AutoPolicy:
         each, each_step = self._bytes(codec, now.islands), self._bytes("bf16", now.islands)
         if self.budget <= 1 and now.total_steps is None:
             return replace(now, least_steps=math.ceil(each / (self.budget * each_step)))
-        allowed = self.budget if self.budget > 1 else self.budget * each_step * now.length
-        # A pass over the data ends with an empty round.
-        return replace(now, exchanges_left=(allowed - memory["sent"]) / each - 1)
+        # Data parallelism would wait for slow islands, and so need fewer steps for the same data.
+        full_steps = now.length * (1 - memory["skipped"] / max(1, now.step))
+        allowed = self.budget if self.budget > 1 else self.budget * each_step * full_steps
+        left = (allowed - memory["sent"]) / each - 1  # A pass ends with an empty round.
+        least = min(left, _LEAST_PACE * allowed / each * (1 - now.step / now.length))
+        return replace(now, exchanges_left=max(left - memory["served"] / each, least))
 
     def _bytes(self, codec: str | None, islands: int) -> int:
         return math.ceil(all_reduce_bytes(math.ceil(self.numel * _bits(codec) / 8), islands))
@@ -116,6 +124,17 @@ def _remembered(
         "steps": {one.island: added(steps.get(one.island, ()), one.step_s) for one in timings},
         "exchanges": added(memory.get("exchanges", ()), exchange_s and [exchange_s, bits]),
         "agreement": added(memory.get("agreement", ()), cosines and median_low(cosines)),
+    }
+
+
+def _other_costs(memory: Mapping[str, Any], reports: Sequence[RoundReport]) -> dict[str, float]:
+    """Adds up the most that an island has sent to joiners in each round, and the steps that the
+    mean island has taken fewer than the fastest."""
+    served = max((one.timing.served_bytes for one in reports if one.timing), default=0)
+    steps = [one.work.steps for one in reports if one.work.steps] or [0]
+    return {
+        "served": memory.get("served", 0) + served,
+        "skipped": memory.get("skipped", 0) + max(steps) - sum(steps) / len(steps),
     }
 
 

@@ -44,7 +44,7 @@ class Pilot:
         self._shared, self._tally, self._policy = shared, tally, policy
         self.stopwatch: Stopwatch | None = None
         if policy is not None:
-            self.stopwatch = Stopwatch(shared.session.island, shared.island, device)
+            self.stopwatch = Stopwatch(shared.session, shared.island, device)
         self.total_steps = 0
         """The run's length, for a script that does not give it to `Session.batches`."""
         self._asked: dict[str, Any] = {}

@@ -26,6 +26,8 @@ class Timing:
     """How long an elastic island's workers have waited in the round for copies of the model."""
     replay_s: float = 0.0
     """See `Exchanged`."""
+    served_bytes: int = 0
+    """What it has sent to joiners since its last report."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

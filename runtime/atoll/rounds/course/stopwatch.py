@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from atoll.rounds.exchange import Exchanged
     from atoll.rounds.island.vote import IslandVote
+    from atoll.session.host import MethodHost
 
 _MAX_MICROS = (1 << 32) - 1  # 71 minutes
 
@@ -26,9 +27,10 @@ _MAX_MICROS = (1 << 32) - 1  # 71 minutes
 class Stopwatch:
     """Measures the time that the script spends between two calls of `step()`."""
 
-    def __init__(self, island: str, vote: IslandVote, device: torch.device | None) -> None:
+    def __init__(self, session: MethodHost, vote: IslandVote, device: torch.device | None) -> None:
         """`device` holds the model."""
-        self._island, self._vote, self._device = island, vote, device
+        self._session, self._vote, self._device = session, vote, device
+        self._served_bytes = 0
         self._steps_s: list[float] = []
         self._resumed_s = 0.0
         self._exchange_s = self._agreement = self._copy_s = self._replay_s = 0.0
@@ -56,11 +58,14 @@ class Stopwatch:
         step, exchange = (min(_MAX_MICROS, int(s * 1e6)) for s in (step_s, self._exchange_s))
         words = self._vote.gather(Topic.SPEED, step << 32 | exchange)
         before_s, self._copy_s = self._copy_s, remote.copy_s()
+        served = self._session.engine.stats().donated_bytes
+        served_before, self._served_bytes = self._served_bytes, served
         return Timing(
-            self._island,
+            self._session.island,
             max(word >> 32 for word in words) / 1e6,
             max(word & _MAX_MICROS for word in words) / 1e6,
             self._agreement,
             round(max(0.0, self._copy_s - before_s), 6),
             max(self._vote.gather(Topic.SPEED, int(self._replay_s * 1e6))) / 1e6,
+            sum(self._vote.gather(Topic.SPEED, max(0, served - served_before))),
         )
