@@ -205,6 +205,34 @@ TEST_F(Tls, ARecordCountsOnceItIsWholeAndOnlyOnce) {
   EXPECT_EQ(peer.deliver(record).error, EPROTO);
 }
 
+// The socket is empty after the read, so the poller would never lead the reader to the error.
+TEST_F(Tls, ADamagedRecordBehindDataCountsAsBufferedInput) {
+  const auto context = std::move(TlsContext::create(tls_of(member, job)).value());
+  OpenSslPeer peer(*context, Side::accepting, kSuites[0]);
+  std::string records = peer.intercept("text");
+  records += peer.intercept("more");
+  records.back() ^= 1;
+  EXPECT_EQ(peer.deliver(records).bytes, 4u);
+  EXPECT_TRUE(peer.ours->has_buffered_input());
+  const iovec room{peer.room.data(), peer.room.size()};
+  EXPECT_EQ(peer.ours->read_buffered({&room, 1}).error, EPROTO);
+}
+
+TEST_F(Tls, WritesFailAfterADamagedRecordAndAfterTheClose) {
+  const auto context = std::move(TlsContext::create(tls_of(member, job)).value());
+  OpenSslPeer broken(*context, Side::accepting, kSuites[0]);
+  std::string record = broken.intercept("text");
+  record.back() ^= 1;
+  ASSERT_EQ(broken.deliver(record).error, EPROTO);
+  OpenSslPeer closed(*context, Side::accepting, kSuites[0]);
+  closed.ours->finish_writing();
+  for (const std::size_t bytes : {std::size_t{1}, 2 * TlsRecords::kMaxContent}) {
+    const std::vector<std::byte> data(bytes);
+    EXPECT_EQ(write_some(*broken.ours, data).error, EPROTO) << bytes;
+    EXPECT_EQ(write_some(*closed.ours, data).error, EPIPE) << bytes;
+  }
+}
+
 TEST_F(Tls, ImpossibleLengthsAndEndlessKeyUpdatesAreRefused) {
   const auto context = std::move(TlsContext::create(tls_of(member, job)).value());
   for (const auto& header : {std::string{23, 3, 3, 0, 16}, std::string{23, 3, 3, 64, 18}}) {

@@ -218,8 +218,9 @@ bool TlsStream::has_record() const {
          bytes >= TlsRecords::size_of(input_.data() + taken_);
 }
 
+// A failure counts too: read() holds it back behind data, and the poller will not report it.
 bool TlsStream::has_buffered_input() const {
-  return !unread_.empty() || has_record();
+  return !unread_.empty() || has_record() || end_ == EPROTO;
 }
 
 // Opens the next record. Returns the bytes put into `into`; a larger record goes to unread_.
@@ -330,7 +331,7 @@ IoResult TlsStream::write(std::span<const iovec> parts) {
   if (const IoResult state = established_ ? IoResult{} : handshake(); state.error != 0) {
     return state;
   }
-  std::size_t total = 0;
+  std::size_t total = 0;  // in sealed records
   std::size_t index = 0;
   std::size_t at = 0;  // in parts[index]
   while (true) {
@@ -341,6 +342,7 @@ IoResult TlsStream::write(std::span<const iovec> parts) {
     if (index == parts.size()) {
       return {total, 0};
     }
+    // Only a sealed record fills the output, so this loop never ends with bytes in record_.
     while (index < parts.size() && queued_ < kOutputBytes) {
       const auto* from = static_cast<const std::byte*>(parts[index].iov_base) + at;
       const std::size_t left = parts[index].iov_len - at;
@@ -348,12 +350,11 @@ IoResult TlsStream::write(std::span<const iovec> parts) {
       if (record_.empty() && left >= kRecordBytes) {
         error = encrypt(from, kRecordBytes);
         at += kRecordBytes;
-        total += kRecordBytes;
+        if (error == 0) total += kRecordBytes;
       } else {
         const std::size_t take = std::min(left, kRecordBytes - record_.size());
         record_.insert(record_.end(), from, from + take);
         at += take;
-        total += take;
       }
       if (at == parts[index].iov_len) {
         ++index;
@@ -361,19 +362,13 @@ IoResult TlsStream::write(std::span<const iovec> parts) {
       }
       if (!record_.empty() && (record_.size() == kRecordBytes || index == parts.size())) {
         error = encrypt(record_.data(), record_.size());
+        if (error == 0) total += record_.size();
         record_.clear();
       }
       if (error != 0) {
         return total > 0 ? IoResult{total, 0} : IoResult{0, error};
       }
     }
-
-    // The output is full. Gathered bytes are encrypted now, because no more may follow.
-    if (const int error = record_.empty() ? 0 : encrypt(record_.data(), record_.size());
-        error != 0) {
-      return {0, error};
-    }
-    record_.clear();
   }
 }
 
