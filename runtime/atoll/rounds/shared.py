@@ -21,6 +21,7 @@ from atoll.rounds.attached_model import AttachedModel
 from atoll.rounds.island.division import Division
 from atoll.rounds.job_state import JobState
 from atoll.rounds.joining.draft import Draft, Replayable
+from atoll.rounds.joining.one_version import OneVersion
 from atoll.rounds.joining.sweep import Sweep
 from atoll.rounds.keeping.kept import KeptObjects, KeptSnapshot
 from atoll.rounds.keeping.kept_sync import KeptSync
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from atoll.session.host import MethodHost
     from atoll.state.fetch import Chunk
     from atoll.state.manifest import Manifest
+    from atoll.state.transfer import Download
 
 _POSITION = ("round", "index", "ledger", "stream", "course")
 
@@ -318,12 +320,17 @@ class SharedOuter(JobState):
             return self._any_theta.finder(self.present(), targets)
         return self.state.finder(targets)
 
-    def catch_up(self, manifest: Manifest, holders: Sequence[PeerId], end: float) -> Sweep | None:
+    def catch_up(
+        self, manifest: Manifest, holders: Sequence[PeerId], end: float
+    ) -> Download | None:
         """Starts from the state that was inherited or fetched before, if there is one."""
         self.adopt_defaults(manifest.values)
         self.state.check(manifest)
         if self._past is None:
             self.state.adopt_inherited()
+            is_own = self.is_collective and not self.is_identical
+            if is_own and not self._exchange.renews_theta(manifest.values):
+                return OneVersion(self.targets(manifest))
         elif self._sweep is None:
             is_filled = True
             if self._receiving is None:

@@ -49,6 +49,7 @@ def method_of(name, *parts):
         "two_bit": (atoll.DiLoCo, {"codec": "two_bit"}),
         "fp32": (atoll.DiLoCo, {}),
         "ef21": (atoll.DiLoCo, {"codec": "two_bit", "error_feedback": "ef21"}),
+        "eager": (atoll.DiLoCo, {"codec": "fp4", "overlap": "eager"}),
         "sparse": (atoll.SparseLoCo, {}),
     }[name]
     return kind(*parts, sync_every=2, **options)

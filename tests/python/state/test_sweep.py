@@ -23,7 +23,7 @@ def join(folder: Path, method: str, fault="none", *, islands=3, round_bytes=2.0,
     run_islands(folder, script, *words, processes=1, islands=islands)
     digests = [path.read_text() for path in folder.glob("*.digest")]
     assert len(digests) == islands - (fault == "holder")
-    assert len(set(digests)) == 1
+    assert len(set(digests)) == (islands if method == "eager" else 1)
     log = logs_of_islands(folder)
     assert "chunks differed" not in log
     return SimpleNamespace(
@@ -75,3 +75,7 @@ def test_only_the_missed_exchanges_travel(tmp_path, method, fault, islands):
 
 def test_the_members_wait_for_a_joiner_that_cannot_catch_up(tmp_path):
     assert "changes faster than it arrives" in join(tmp_path, "fp32", round_bytes=1, rounds=24).log
+
+
+def test_a_state_that_cannot_be_replayed_is_not_fetched_twice(tmp_path):
+    assert 12 <= join(tmp_path, "eager").received < 19

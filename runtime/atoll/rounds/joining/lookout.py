@@ -33,9 +33,13 @@ class Lookout:
     """
 
     def __init__(
-        self, collectives: Collectives, holders: Iterable[PeerId], op_number: int, buffer: int
+        self,
+        collectives: Collectives,
+        holders: Iterable[PeerId],
+        op_number: int,
+        buffer: int | None,
     ) -> None:
-        """`buffer` is the published buffer that holds `STATUS`."""
+        """`buffer` is the published buffer that holds `STATUS`, if the holders serve steps."""
         self._collectives, self._holders, self._buffer = collectives, list(holders), buffer
         self._first = self._newest = op_number
         self._asked: list[Handle[torch.Tensor]] = []
@@ -51,7 +55,9 @@ class Lookout:
             self._take_answers(now_s)
         if self._holders and not self._asked and now_s >= self._asked_s + _STATUS_INTERVAL_S:
             holder, self._asked_s = self._holders[0], now_s
-            self._asked = [self._ask(holder, None), self._ask(holder, self._newest, self._buffer)]
+            self._asked = [self._ask(holder, None)]
+            if self._buffer is not None:
+                self._asked.append(self._ask(holder, self._newest, self._buffer))
         if now_s >= self._read_s + _READING_INTERVAL_S:
             self._read_s = now_s
             for holder, op_number in self.reading:
@@ -59,9 +65,13 @@ class Lookout:
         return self._busy_until_s is None or now_s >= self._busy_until_s
 
     def _take_answers(self, now_s: float) -> None:
-        (version, status), self._asked, asked_for = self._asked, [], self._newest
+        asked, self._asked, asked_for = self._asked, [], self._newest
+        version, status = asked[0], asked[-1]
         try:
             self._newest = version.wait().op_number
+            if self._buffer is None:
+                self.has_newer = self._newest > self._first
+                return
             if self._newest != asked_for:
                 self._busy_until_s = None
                 return
