@@ -1,6 +1,6 @@
 """Measures how long a blocking round stalls two islands that share one accelerator.
 
-    python bench/python/accelerator_round.py [--parameters 3000] [--cases diloco] [--link tls]
+    python bench/python/accelerator_round.py [--parameters 500] [--cases diloco] [--link tls]
 
 There is no training, and both islands end their rounds at the same moment. The run fails if their
 states differ in any bit. Times are medians.

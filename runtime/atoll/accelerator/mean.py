@@ -65,6 +65,7 @@ class AcceleratorMean:
         outcome = self.reduce(own.__getitem__, own.numel(), weight=weight, note=note, memo=memo)
         for slab in slabs(own.numel()):
             self.read(slab, total[slab], own.__getitem__)
+        self._bus.drain()  # The caller may drop the pinned buffers next.
         return outcome
 
     def open(self, device: torch.device) -> None:

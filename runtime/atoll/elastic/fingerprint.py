@@ -58,8 +58,8 @@ def fingerprint_of(task: Task, *, layers: bool = True) -> str:
 def _test_values(site: int, *shape: int) -> torch.Tensor:
     """Returns values scaled by 2^-8 to 2^8, to expose rounding. Avoids the non-portable log."""
     rng = generator(key(_SEED, site))
-    bits = torch.randint(-(2**23), 2**23, shape, generator=rng).float() * 2.0**-23
-    return bits * torch.randint(0, 16, shape, generator=rng).float().sub(8).exp2()
+    bits = torch.randint(-(2**23), 2**23, shape, generator=rng, device=HOST).float() * 2.0**-23
+    return bits * torch.randint(0, 16, shape, generator=rng, device=HOST).float().sub(8).exp2()
 
 
 def _sum(device: torch.device) -> torch.Tensor:
@@ -79,7 +79,8 @@ def _updates(device: torch.device) -> list[torch.Tensor]:
 
 
 def _random_draws() -> list[torch.Tensor]:
-    return [keep_mask(key(_SEED, 40), (333,), 0.3), torch.rand(65, generator=generator(key(41)))]
+    uniform = torch.rand(65, generator=generator(key(41)), device=HOST)
+    return [keep_mask(key(_SEED, 40), (333,), 0.3), uniform]
 
 
 def _layers(device: torch.device, dtype: torch.dtype) -> list[torch.Tensor]:

@@ -12,9 +12,21 @@ from atoll.errors import MisuseError, TensorError
 from atoll.model.gathered import hidden_parameters
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import torch
 
 _WRAPPER_LEVELS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
+
+
+def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copies tensors in few kernels. Older releases of torch write all targets of one call on CUDA
+    in the first one's dtype (pytorch/pytorch#173531), so each dtype gets a call."""
+    import torch
+
+    for dtype in dict.fromkeys(target.dtype for target in targets):
+        chosen = [at for at, target in enumerate(targets) if target.dtype == dtype]
+        torch._foreach_copy_([targets[at] for at in chosen], [sources[at] for at in chosen])
 
 
 def shard_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from atoll.errors import MisuseError
-from atoll.model.tensors import local_of, trained_of
+from atoll.model.tensors import copy_each, local_of, trained_of
 
 if TYPE_CHECKING:
     import torch
@@ -147,8 +147,7 @@ class Bucket:
                 if parameter.grad is None or parameter.grad.is_sparse:
                     parameter.grad = torch.empty_like(parameter)
                 copied.append((local_of(parameter.grad), view))
-            if copied:
-                torch._foreach_copy_([grad for grad, _ in copied], [view for _, view in copied])
+            copy_each([grad for grad, _ in copied], [view for _, view in copied])
 
     def is_rounded_well(self) -> bool:
         """Returns whether the totals are still finite after rounding to 16-bit dtypes."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from atoll.errors import TensorError
 from atoll.model import remote
-from atoll.model.tensors import local_of
+from atoll.model.tensors import copy_each, local_of
 from atoll.rounds.vectors import passes
 from atoll.rounds.vectors.device_copy import DeviceCopy
 from atoll.rounds.vectors.model_values import ModelValues
@@ -241,7 +241,7 @@ class Fragment:
             own, new = locals_[part], [view.to(self.device) for view in views[part]]
             with torch.no_grad():
                 if alpha == 0:
-                    torch._foreach_copy_(own, new)
+                    copy_each(own, new)
                 elif is_fp32:
                     torch._foreach_mul_(own, alpha)
                     torch._foreach_add_(own, new, alpha=1 - alpha)
@@ -260,7 +260,7 @@ class Fragment:
         """Copies `flat` into the parameters. Returns a function that restores them."""
         import torch
 
-        own = torch.empty(self.numel, dtype=torch.float32, device=flat.device)
+        own = torch.empty(self.numel, dtype=torch.float32, device="cpu")
         self.gather(own)
         self.scatter(flat)
         return lambda: self.scatter(own)
