@@ -6,6 +6,7 @@ the shared state. Every island writes its own state. Runs on the user's thread.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import tempfile
@@ -13,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from atoll.checkpoint import nearby, rollbacks
+from atoll.checkpoint import catalog, nearby, rollbacks
 from atoll.checkpoint.last_round import Committed
 from atoll.checkpoint.marks import Member
 from atoll.checkpoint.own_store import ResumePoint, assign_heirs
@@ -62,7 +63,9 @@ class Checkpointable(Protocol):
 
     With a method `hold() -> Held` it is also saved when the job is stopped. An attribute
     `checkpoint_bytes` estimates the sizes of its shared and its own part. With the methods
-    `relayout` and `relayout_own` it resumes from checkpoints of other layouts.
+    `relayout` and `relayout_own` it resumes from checkpoints of other layouts. With
+    `restored_moments` in place of `restored_own` it takes the optimizer from an earlier checkpoint
+    if the newest has none.
     """
 
     line: str
@@ -293,21 +296,12 @@ class IslandCheckpoints:
         if self._site is None or beginning is None or beginning.round != saved.round:
             return False
         found = self._find_own(beginning, peer)
-        names = self._gatherer.gather(lambda: found and found[1])
-        if found is None or len(set(names)) > 1:
+        names = set(self._gatherer.gather(lambda: found and found[1]))
+        if found is None or len(names) > 1:
+            if self._settings.checkpoint_own and hasattr(saved, "restored_moments"):
+                self._restore_moments(saved, saved.restored_moments, peer)
             return False
-        (own, name), relayout = found, getattr(saved, "relayout_own", None)
-        problem = own.restore(
-            replace(beginning, heirs={peer: name}), peer, saved.restoring_own, relayout
-        )
-        if any(self._gatherer.gather(lambda: problem)):
-            problem = problem or "another of its processes cannot read it"
-        else:
-            try:
-                saved.restored_own()
-            except MismatchError as error:
-                problem = str(error)
-        if problem:
+        if problem := self._load_own(saved, saved.restored_own, beginning, *found):
             logger.error(
                 "%s %d: this island's optimizer, schedules and random generators could not be "
                 "restored and start fresh: %s",
@@ -316,6 +310,55 @@ class IslandCheckpoints:
                 problem,
             )
         return not problem
+
+    def _restore_moments(self, saved: Checkpointable, adopt: Callable[[], None], peer: str) -> None:
+        """Takes the optimizer's moments from the newest earlier checkpoint that has some for
+        `peer`, and says so. A script that fails stores its last round without them."""
+        earlier = ((point, self._find_own(point, peer)) for point in self._before(saved.round))
+        point, found = next((each for each in earlier if each[1]), (None, None))
+        chosen = self._gatherer.gather(lambda: found and f"{point} {found[1]}")
+        if point is None or found is None or len(set(chosen)) > 1:
+            outcome = "its moments start fresh"
+        elif problem := self._load_own(saved, adopt, point, *found):
+            outcome = f"its moments start fresh ({saved.counts} {point.round}: {problem})"
+        else:
+            outcome = f"it goes on with the moments of {saved.counts} {point.round}"
+        if self._settings.shard == 0:
+            logger.warning(
+                "%s %d was stored without this island's optimizer, so %s",
+                *(saved.counts, saved.round, outcome),
+            )
+
+    def _before(self, round_: int) -> list[ResumePoint]:
+        """Returns the earlier checkpoints that no rollback has undone, newest first."""
+        keys: set[catalog.Key] = set()
+        for place in self._site.places if self._site else ():
+            with contextlib.suppress(OSError):  # `_find_own` has reported it.
+                keys |= {each.stamped for each in catalog.survey(place.shared.job_url) if each.own}
+        earlier = sorted((key for key in keys if key[0] < round_), reverse=True)
+        return [ResumePoint(round=number, stamp=stamp, heirs={}) for number, stamp in earlier]
+
+    def _load_own(
+        self,
+        saved: Checkpointable,
+        adopt: Callable[[], None],
+        point: ResumePoint,
+        own: OwnStore,
+        name: str,
+    ) -> str:
+        """Reads the own state `name`, and calls `adopt` if all of the island's processes could.
+        Returns the problem, or ""."""
+        peer, relayout = self._membership().peer.hex(), getattr(saved, "relayout_own", None)
+        problem = own.restore(
+            replace(point, heirs={peer: name}), peer, saved.restoring_own, relayout
+        )
+        if any(self._gatherer.gather(lambda: problem)):
+            return problem or "another of its processes cannot read it"
+        try:
+            adopt()
+        except MismatchError as error:
+            return str(error)
+        return ""
 
     def _find_own(self, beginning: ResumePoint, peer: str) -> tuple[OwnStore, str] | None:
         """Returns the store and the name of the own state that `peer` takes over.

@@ -288,6 +288,9 @@ class SavedOuter(SavedState):
         if self.shared.kept_sync is not None:
             self.shared.kept_sync.mark_loaded()
 
+    def restored_moments(self) -> None:
+        self._own.restored_moments(self._session.island)
+
     # --- internals --------------------------------------------------------------------------------
 
     def _groups_to_read(self, kinds: Sequence[str]) -> dict[str, dict[str, torch.Tensor]]:

@@ -223,6 +223,15 @@ def test_a_job_resumes_with_its_moments_and_other_workers(tmp_path):
     assert_same_bits(resumed, whole | {"losses": whole["losses"][8:]})
 
 
+def test_a_gateway_that_fails_goes_on_with_the_stored_moments(tmp_path):
+    each = "len(losses) == 4 and session.save(); assert len(losses) < 13 or not is_first"
+    config = DILOCO | {"limit": {"rounds": 4}, "each": each}
+    with start(tmp_path, "--elastic --islands 1 --workers 2", **config) as job:
+        (result,) = results_of(job)
+    assert "goes on with the moments of round 1" in job.log()
+    assert (len(result["losses"]), int(result["inner"][0]["step"])) == (4, 8)
+
+
 def test_the_guard_resets_a_spoiled_island_and_its_moments(tmp_path):
     each = """
 if name == "island-1" and len(losses) == 22:

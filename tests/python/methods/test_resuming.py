@@ -67,7 +67,9 @@ def test_islands_that_resume_with_different_values_do_not_train_together(tmp_pat
         job.wait()
 
 
-def train(url, rounds, *, lr=0.1, decay=0.0, length=20, asks=None, kind="DiLoCo", **options):
+def train(
+    url, rounds, *, lr=0.1, decay=0.0, length=20, asks=None, kind="DiLoCo", fails=False, **options
+):
     """Trains alone. Returns the method, and the rate of its first step."""
     with atoll.join({"metrics_port": -1, "checkpoint_url": str(url)}) as session:
         model = torch.nn.Linear(1, 1)
@@ -77,6 +79,8 @@ def train(url, rounds, *, lr=0.1, decay=0.0, length=20, asks=None, kind="DiLoCo"
         first = inner.param_groups[0]["lr"]
         outer.change(**asks or {})
         for batch in session.batches(Numbers(), batch_size=1, rounds=rounds):
+            if fails and outer.round == rounds - 1:
+                raise RuntimeError("the script fails")
             model(batch).sum().backward()
             for one in (inner, *keep.values(), outer):
                 one.step()
@@ -90,6 +94,23 @@ def test_a_finished_run_goes_on_with_a_longer_schedule_and_its_moments(tmp_path,
     assert outer.inner.param_groups[0]["weight_decay"] == 0.2
     assert {int(state["step"]) for state in outer.inner.state.values()} == {25}
     assert "was inner.lr=0.1, inner.weight_decay=0.0, schedule.T_max=20" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("stored", "steps", "text"),
+    [(1, 10, "goes on with the moments of round 1"), (0, 5, "its moments start fresh")],
+)
+def test_a_script_that_failed_goes_on_with_earlier_moments(stored, steps, text, tmp_path, caplog):
+    if stored:
+        train(tmp_path, stored)
+    with pytest.raises(RuntimeError, match="the script fails"):
+        train(tmp_path, 4, fails=True)
+    assert "without this island's optimizer" not in caplog.text
+    outer, rate = train(tmp_path, 4)
+    assert rate == pytest.approx(0.1 * (1 + math.cos(math.pi * 15 / 20)) / 2), "that of round 3"
+    assert {int(state["step"]) for state in outer.inner.state.values()} == {steps}
+    assert "round 3 was stored without this island's optimizer" in caplog.text
+    assert text in caplog.text
 
 
 def test_a_new_rate_holds_without_a_schedule(tmp_path):

@@ -24,7 +24,13 @@ from atoll.errors import MismatchError, MisuseError
 from atoll.model.optimizers import is_plain, positions_of
 from atoll.model.tensors import buffers_of, local_of, parameters_of
 from atoll.rounds.island.divided_state import DividedState
-from atoll.rounds.keeping.kept import KeptObjects, KeptSnapshot, snapshot_from
+from atoll.rounds.keeping.kept import (
+    KeptObjects,
+    KeptSnapshot,
+    load_numbers,
+    numbers_of,
+    snapshot_from,
+)
 from atoll.rounds.keeping.stateful import Stateful
 from atoll.rounds.keeping.stored_objects import (
     Saved,
@@ -103,7 +109,7 @@ class OwnState:
         self._is_first = sibling is None or sibling.is_first
         is_small = sibling is not None and sibling.threads is not None
         self._processes = sibling.processes if sibling and is_small else None
-        self._model, self._own_tensors = model, own_tensors
+        self._model, self._inner, self._own_tensors = model, inner, own_tensors
         shapes = [list(local_of(parameter).shape) for parameter in parameters_of(model).values()]
         self._layout = digest(f"{shapes} {positions_of(inner)}".encode())
         self._buffer_targets: dict[str, torch.Tensor] = {}
@@ -245,16 +251,33 @@ class OwnState:
         if not self._is_first:
             self._keep.load(kept, island, ["method"])
             return
-        if self._divided is not None and self._loads_slices:
-            try:
-                self._divided.load()
-            except ValueError as error:
-                raise MismatchError(str(error)) from None
+        self._load_slices()
         self._loading.load(kept, island)
         with torch.no_grad():
             for name, buffer in self._buffers():
                 buffer.copy_(self._buffer_targets.get(name, buffer))
         self._buffer_targets = {}
+
+    def restored_moments(self, island: str) -> None:
+        """Loads only the optimizer's moments from the filled targets, which are of an earlier
+        round than the model. Raises MismatchError."""
+        kept, self._receiving, self._buffer_targets = self._receiving, None, {}
+        assert kept is not None  # set by `restoring`
+        if not is_plain(self._inner):
+            raise MismatchError("the stored optimizer may hold a copy of earlier weights")
+        if self._is_first:
+            settings = [numbers_of(group) for group in self._inner.param_groups]
+            self._load_slices()
+            self._loading.load(kept, island, ["inner"])
+            for group, numbers in zip(self._inner.param_groups, settings, strict=True):
+                load_numbers(group, numbers)
+
+    def _load_slices(self) -> None:
+        if self._divided is not None and self._loads_slices:
+            try:
+                self._divided.load()
+            except ValueError as error:
+                raise MismatchError(str(error)) from None
 
     def _buffers(self) -> Iterable[tuple[str, torch.Tensor]]:
         return [(name, local_of(buffer)) for name, buffer in buffers_of(self._model).items()]
