@@ -230,7 +230,9 @@ class ElasticIsland:
 
         def on_interrupt(epoch: int) -> None:
             is_new, self._epoch = epoch != self._epoch, epoch
-            self._timer.interrupted(session.progress.fence_s if is_new else 0.0)
+            layout, members = self.member.layout, {peer.hex() for peer in session.view.ids}
+            has_lost = layout is not None and not members.issuperset(layout.workers)
+            self._timer.interrupted(session.progress.fence_s if is_new else 0.0, has_lost=has_lost)
 
         self._driver = SessionDriver(
             session,

@@ -45,6 +45,7 @@ class StepTimer:
         self._tokens = tokens
         self._clock = clock
         self._phase: str | None = None
+        self._has_lost = False
         self._pending_gather: str | None = None
         self._phase_start_s = 0.0
         self.seconds: dict[str, float] = {}
@@ -55,9 +56,11 @@ class StepTimer:
         self.step_s: float | None = None
         """The median of this layout's latest undisturbed steps; None until there are enough."""
 
-    def interrupted(self, view_s: float) -> None:
+    def interrupted(self, view_s: float, *, has_lost: bool = True) -> None:
         """Records a change of view that paused sending for `view_s`. All changes within one step
-        count as one recovery."""
+        count as one recovery, which is shown if one of them `has_lost` a worker. Views also change
+        for a joiner, and to distribute the figures of links."""
+        self._has_lost |= has_lost
         if self._phase is None:
             self.seconds = dict.fromkeys(PHASES, 0.0)
         else:
@@ -84,16 +87,19 @@ class StepTimer:
         now_s = self._clock()
         notices = []
         if self._layout is None or layout.epoch != self._layout.epoch:
-            notices.append(Notice(kind="layout", text=describe_layout(layout)))
-            self._previous_step_s = self.step_s or self._previous_step_s
-            self.step_s = None
             self._step_ends.clear()
+            if self._layout is None or layout.stages != self._layout.stages:
+                notices.append(Notice(kind="layout", text=describe_layout(layout)))
+                self._previous_step_s = self.step_s or self._previous_step_s
+                self.step_s = None
         self._layout = layout
         if self._phase is not None:
             self._end_phase()
             self._phase = self._pending_gather = None
             self._step_ends.clear()
-            notices.append(Notice(kind="recovery", text=self._describe_recovery()))
+            if self._has_lost:
+                notices.append(Notice(kind="recovery", text=self._describe_recovery()))
+            self._has_lost = False
         self._step_ends.append(now_s)
         if len(self._step_ends) == STEPS + 1:
             is_new = self.step_s is None

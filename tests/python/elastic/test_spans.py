@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from atoll.elastic.identity import RunSpec
@@ -66,3 +68,5 @@ def test_recovery_phases_and_throughput_are_reported():
     assert sum(timer.seconds.values()) == pytest.approx(0.095)
     (throughput,) = steps(0.15, AFTER)
     assert throughput.text == "8000 tokens/s with 3 workers, 12000 before"
+    timer.interrupted(0.001, has_lost=False)  # as after a measurement of the links
+    assert steps(0.15, replace(AFTER, epoch=AFTER.epoch + 1)) == []
