@@ -63,7 +63,7 @@ class PlainDisplay:
         self._tracebacks = TracebackFolder()
         self._queue: queue.Queue[str | None] = queue.Queue(maxsize=QUEUE_LINES)
         self._dropped = 0
-        self._members: str | None = None  # the last line about the view's members
+        self._members: Sequence[str] = ()  # of the last view in which they were known
         self._thread = threading.Thread(target=self._write_loop, name="display", daemon=True)
         self._thread.start()
 
@@ -74,7 +74,8 @@ class PlainDisplay:
     def event(self, event: Event) -> None:
         line = plain_line(event)
         if event.kind is Kind.VIEW:  # Skip a view whose members have not changed.
-            line, self._members = (None if line == self._members else line), line or self._members
+            members = event.names("members") or self._members
+            line, self._members = (None if members == self._members else line), members
         if line is not None:
             self._put(line, event.time_s)
 

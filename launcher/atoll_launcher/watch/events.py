@@ -40,7 +40,7 @@ class Kind(enum.StrEnum):
     JOINED = "joined"  # epoch
     DRAINING = "draining"  # message: it was asked to leave
     LEFT = "left"  # reason, message, signal
-    VIEW = "view"  # epoch, members
+    VIEW = "view"  # epoch, members; reason, if islands have finished
     ROUND = "round"  # round, loss, epoch, islands, contributed, tokens_per_s, sync_s, sent_bytes
     REPORT = "report"  # the fields of Report in control.proto
     PARITY = "parity"  # round, message: members' parameters differ

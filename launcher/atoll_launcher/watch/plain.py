@@ -144,6 +144,8 @@ def plain_line(event: Event) -> str | None:
             signum = event.integer("signal")
             detail = f" ({signal_name(signum)})" if signum else ""
             return f"{name} left: {event.text('reason')}{detail}"
+        case Kind.VIEW if event.text("reason") == "finished":
+            return None  # The others are about to finish, too.
         case Kind.VIEW:
             return _members_line(event.names("members"))
         case Kind.ROUND:

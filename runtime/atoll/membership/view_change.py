@@ -331,7 +331,8 @@ def _issue(
     named = ", ".join(island.name for island in islands[:MAX_NAMED_ISLANDS]) or "nobody"
     if len(islands) > MAX_NAMED_ISLANDS:
         named += f" and {len(islands) - MAX_NAMED_ISLANDS} more"
-    state.publish("view", f"view {epoch} ({change.kind.value}): {named}")
+    departure = Departure.FINISHED if _have_finished(state, old_ids ^ set(view.ids)) else None
+    state.publish("view", f"view {epoch} ({change.kind.value}): {named}", departure=departure)
     state.history.view_changes[_cause(change, members, old_ids)] += 1
     for island in islands:
         first = island.peers[0]
@@ -366,6 +367,13 @@ def _issue(
 
 CAUSES = ("formed", "loss", "links", "join", "leave", "join_and_leave")
 """Metrics label each view with one of these causes."""
+
+
+def _have_finished(state: State, changed: set[PeerId]) -> bool:
+    """Returns whether a view differs from the last only by peers whose scripts have ended."""
+    gone = {peer: reason for peer, (reason, _) in state.history.departed.items()}
+    reasons = {state.peers[p].leaving if p in state.peers else gone.get(p) for p in changed}
+    return reasons == {Departure.FINISHED}
 
 
 def _cause(change: Change, members: list[Peer], old_ids: set[PeerId]) -> str:

@@ -5,7 +5,15 @@ from dataclasses import replace
 import pytest
 from bench import Bench
 
-from atoll.membership.messages import Endpoint, Installed, Listening, Ready, Report
+from atoll.membership.messages import (
+    Departure,
+    Endpoint,
+    Installed,
+    Leave,
+    Listening,
+    Ready,
+    Report,
+)
 
 
 def test_members_that_differ_after_a_round_are_named():
@@ -95,3 +103,12 @@ def test_no_state_is_lost_if_the_last_round_was_stored_before_all_islands_died(o
     bench.send("b", Listening(endpoints=(Endpoint(host="h", port=1),)), Ready(round=offered))
     bench.wait(0.3, beating="b")
     assert {"resuming", "state_lost"}.intersection(bench.kinds()) == {kind}
+
+
+@pytest.mark.parametrize("reason", [Departure.FINISHED, Departure.DRAINED])
+def test_a_view_says_whether_it_only_omits_finished_islands(reason):
+    bench = Bench().form("ab")
+    bench.send("b", Leave(reason=reason))
+    bench.all_fenced("ab", 1)
+    first, second = (event.departure for event in bench.events if event.kind == "view")
+    assert (first, second) == (None, reason if reason is Departure.FINISHED else None)

@@ -212,3 +212,12 @@ def test_fetching_the_history_ends_even_if_events_never_pause():
         coordinator.close()
     assert history.joined == {"island-7"}
     assert history.last_number > 1
+
+
+def test_the_last_island_of_a_finishing_job_does_not_train_alone():
+    status = pb.StatusReply(epoch=4, peers=[peer(0)], members=[peer(0).info.id])
+    lines = [
+        plain_line(job_event(pb.JobEvent(kind="view", epoch=4, reason=reason), status))
+        for reason in (pb.DEPARTURE_UNSPECIFIED, pb.DEPARTURE_FINISHED)
+    ]
+    assert lines == ["island-0 trains alone", None]
