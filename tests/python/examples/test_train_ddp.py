@@ -1,5 +1,6 @@
 """The data-parallel script as a user runs it, alone."""
 
+import json
 import os
 import re
 from pathlib import Path
@@ -25,3 +26,12 @@ def test_standalone_training_learns_and_is_reproducible():
     assert len(losses) == 3
     assert losses[-1] < losses[0] - 0.5
     assert runs[0].stdout == runs[1].stdout
+
+
+def test_its_checkpoints_have_a_loss(tmp_path):
+    env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
+    env["ATOLL_CHECKPOINT_URL"] = str(tmp_path)
+    run = forked.run([SCRIPT, *SMALL.split()], env=env, timeout=100, imported=forked.TRAINING)
+    assert run.returncode == 0, run.stderr
+    manifest = json.loads(max(tmp_path.glob("round-*/manifest.json")).read_text())
+    assert 0 < manifest["values"]["loss"] < 5
