@@ -121,6 +121,7 @@ class Rounds:
         self.in_flight: deque[PendingOp] = deque()
         self.running = 0
         """The round that this island is training in. The previous one may not have committed."""
+        self._seen_running = 0  # by the user's thread, and so equal in the island's processes
         self.turn = 0
         """Incremented whenever this island begins another data share."""
         self.share: ledgers.Spans = ()
@@ -321,7 +322,7 @@ class Rounds:
     def begin_round(self, round_: int) -> None:
         """Starts training on this island's data share of a round."""
         self._enter_round(round_)
-        self.turn += 1
+        self.turn, self._seen_running = self.turn + 1, round_
         self.pilot.look(round_)
         self.schedule.adjust(self.pilot.changed)
         self.sync_every = self.schedule.period
@@ -379,11 +380,19 @@ class Rounds:
         self.tally.record_share(round_, self.shares.enter(round_))
         self.running = round_
 
-    def _halt_if_ordered(self) -> None:
-        if self.helm.halt_if_ordered(self.running, self._halt) and not self.tally.steps_in_round:
+    def _halt_if_ordered(self) -> bool:
+        has_halted = self.helm.halt_if_ordered(self._seen_running, self._halt)
+        if has_halted and not self.tally.steps_in_round:
             self.schedule.on_round_begin()  # starts the round's timers again
+        return has_halted
 
     # --- the rest of a schedule's `Controls` ------------------------------------------------------
+
+    def must_halt(self) -> bool:
+        """Returns whether an order forbids further ops until this island has halted. A late island
+        reaches the order's round without beginning it."""
+        self._seen_running = max(self.running, self.launched // self.fragments)
+        return bool(self.helm.halts_due(self._seen_running))
 
     @property
     def absorbed(self) -> int:
@@ -578,8 +587,10 @@ class Rounds:
         """Ends the running round early because this island has run out of data."""
         if not self.tally.steps:  # A joiner starts no op while the others are paused.
             self._halt_if_ordered()
+        turn = self.turn
         self.schedule.run(None)
-        self._halt_if_ordered()
+        while self._halt_if_ordered() and self.turn == turn:  # see `must_halt`
+            self.schedule.run(None)
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""

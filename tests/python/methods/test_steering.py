@@ -72,6 +72,21 @@ def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
     assert joiner.course.log[0].round == paused_at + 1
 
 
+@pytest.mark.parametrize("name", ["quorum", "streaming, quorum"])
+def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name):
+    def on_step(job, island, round_, step):
+        pause_soon(job, island, round_, step)
+        if island.name == "b" and round_ == 1 and step == 1:
+            until_paused(job.islands[0])
+
+    with Job(METHODS[name], rounds=6, founders=2, on_step=on_step) as job:
+        until_paused(*job.islands)
+        assert {island.method.round for island in job.islands} == {2}
+        order(job, "resume")
+        job.wait()
+    assert not job.unequal()
+
+
 def test_bad_orders_change_nothing_and_a_paused_job_can_be_left_and_stopped():
     with Job(METHODS["streaming"], rounds=99, founders=2, on_step=pause_soon) as job:
         until_paused(*job.islands)

@@ -70,16 +70,18 @@ class Helm:
             self._halted = max((order.number for order in past), default=0)
         self._tell()
 
+    def halts_due(self, running: int) -> list[int]:
+        """Returns the numbers of the orders to halt before any op of round `running`."""
+        halted, log = self._halted or 0, self._shared.course.log
+        due = (o for o in log if o.number > halted and o.round <= running + 1)
+        return [order.number for order in due if order.kind in ("pause", "checkpoint")]
+
     def halt_if_ordered(
         self, running: int, save: Callable[[], None], serve: Callable[[], object] = tuple
     ) -> bool:
         """Saves the last round if an order asks for that now, and waits while the job is paused.
         It calls `serve` meanwhile. Returns whether it has halted."""
-        halted = self._halted or 0
-        log = self._pilot.course.log
-        due = [o for o in log if o.number > halted and o.round <= running + 1]
-        halts = [order.number for order in due if order.kind in ("pause", "checkpoint")]
-        if not halts:
+        if not (halts := self.halts_due(running)):
             return False
         self._halted = halts[-1]
         save()

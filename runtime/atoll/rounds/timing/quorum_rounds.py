@@ -160,6 +160,8 @@ class QuorumRounds(Schedule):
             self._absorb_all()
             self._perform(Action.BEGIN)
             return False
+        if rounds.must_halt():
+            return False
         since = self._steps - self._steps_at_launch
         is_due = is_over or since >= (1 if Status.CALLED in status else self._steps_between_ops())
         if rounds.in_flight and Status.NO_RESULT not in status:
