@@ -76,8 +76,11 @@ def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
 def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name):
     def on_step(job, island, round_, step):
         pause_soon(job, island, round_, step)
-        if island.name == "b" and round_ == 1 and step == 1:
-            until_paused(job.islands[0])
+        a, b = job.islands
+        if island is a and len(a.sums) == 4:
+            until(lambda: len(b.sums) > STEPS, "b's second round")
+        if island is b and len(b.sums) == STEPS + 1:
+            until_paused(a)
 
     with Job(METHODS[name], rounds=6, founders=2, on_step=on_step) as job:
         until_paused(*job.islands)
