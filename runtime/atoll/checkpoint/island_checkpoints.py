@@ -458,6 +458,8 @@ class IslandCheckpoints:
         if committed.own is not None and place.own is not None:
             committed.is_own_taken = True
             requests.append(committed.request(place.own, committed.own))
+        elif not committed.is_own_taken and self._held.own is not None:
+            self._ending.wants_own = True  # A late island is inside a step.
         return requests
 
 

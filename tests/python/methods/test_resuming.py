@@ -1,10 +1,11 @@
 """A job resumes from its checkpoint with what its script has changed."""
 
 import math
+import time
 
 import pytest
 import torch
-from churn import Job, Model, Numbers, method, run_job
+from churn import PATIENCE_S, Job, Model, Numbers, method, run_job
 
 import atoll
 from atoll.errors import MismatchError
@@ -65,6 +66,29 @@ def test_islands_that_resume_with_different_values_do_not_train_together(tmp_pat
 
     with Job(make, rounds=3, **options) as job, pytest.raises(MismatchError, match=f"{what} = "):
         job.wait()
+
+
+def test_an_island_that_is_late_for_a_checkpoint_adds_its_optimizer(tmp_path):
+    def is_stored():
+        return any(tmp_path.glob("own-b-*/round-0000000004-*"))
+
+    def wait(happened):
+        deadline_s = time.monotonic() + PATIENCE_S / 4
+        while not happened():
+            assert time.monotonic() < deadline_s
+            time.sleep(0.01)
+
+    def on_step(job, island, round_, step):
+        if island.name == "b" and round_ >= 3 and island.method.round < 4:
+            wait(lambda: 4 in island.rounds)
+            with island.method.rounds.schedule.paused():  # until that round is over
+                pass
+        elif island.name == "a" and round_ == 5:  # b absorbs round 4 when the fifth is overdue.
+            wait(is_stored)
+
+    settings = {"checkpoint_url": str(tmp_path), "checkpoint_every": 4}
+    run_job(method("DiLoCo", quorum=1), rounds=7, founders=2, on_step=on_step, settings=settings)
+    assert is_stored()
 
 
 def train(
