@@ -271,6 +271,7 @@ class FaultTolerantOptimizer:
                 self._job.round,
             )
         if self._scheduler is not None:  # skipped steps count, too
+            vars(self.inner)["_opt_called"] = True  # Else torch warns if the first one is skipped.
             self._scheduler.step()
         if entry is not None:
             self._steps.record(entry)

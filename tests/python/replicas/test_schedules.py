@@ -169,3 +169,15 @@ def test_a_scheduler_state_round_trips():
     assert isinstance(decoded["betas"], tuple)
     with pytest.raises(TypeError, match="a function"):
         to_json({"f": lambda: None})
+
+
+@pytest.mark.filterwarnings("error:Detected call of")
+def test_a_first_step_that_overflows_does_not_blame_the_script_for_its_schedule():
+    with atoll.join(STANDALONE) as session:
+        model, scaler = torch.nn.Linear(1, 1), torch.amp.GradScaler("cpu")
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        ddp, scheduler = atoll.FaultTolerantDDP(session, model), SCHEDULERS["cosine"](inner)
+        optimizer = atoll.FaultTolerantOptimizer(ddp, inner, scheduler=scheduler, scaler=scaler)
+        scaler.scale(ddp(torch.tensor([torch.inf])).sum()).backward()
+        scaler.step(optimizer)
+    assert (optimizer.skipped, scheduler.last_epoch) == (1, 1)
