@@ -391,7 +391,7 @@ class Rounds:
     def must_halt(self) -> bool:
         """Returns whether an order forbids further ops until this island has halted. A late island
         reaches the order's round without beginning it."""
-        self._seen_running = max(self.running, self.launched // self.fragments)
+        self._seen_running = max(self.running, -(-self.launched // self.fragments))
         return bool(self.helm.halts_due(self._seen_running))
 
     @property

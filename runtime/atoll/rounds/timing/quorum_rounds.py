@@ -194,6 +194,8 @@ class QuorumRounds(Schedule):
         rounds = self.rounds
         self._absorb_all()
         while rounds.round <= self._round_of_share:
+            if rounds.must_halt():
+                return
             if rounds.staged is None:
                 self._perform(Action.CONTRIBUTE)
             self._perform(Action.LAUNCH)
