@@ -30,8 +30,9 @@ def probed_rates(settings: Settings) -> Iterator[Row]:
     """Compares the rate that the view carries with the line's, after the probe and after ops."""
     for mbit, rtt_ms in ((20, 200), (200, 80), (settings.mbit, 200)):
         profile = load("gigabit").with_everywhere(up_mbit=mbit, down_mbit=mbit, delay_ms=rtt_ms / 2)
+        mtu = JUMBO if mbit == settings.mbit else 1500
         with (
-            Lab.start(profile, mtu=JUMBO, congestion=settings.system) as lab,
+            Lab.start(profile, mtu=mtu, congestion=settings.system) as lab,
             islands(lab, **settings.island_settings) as group,
         ):
             began_s = time.monotonic()
@@ -39,7 +40,7 @@ def probed_rates(settings: Settings) -> Iterator[Row]:
             seconds, probed = time.monotonic() - began_s, group.ask({"do": "state"})[0]["measured"]
             report = lab.report()
             two_seconds = int(mbit * 250_000)
-            group.ask({"do": "all_reduce", "bytes": two_seconds, "iterations": 3, "warm_up": 1})
+            group.ask({"do": "all_reduce", "bytes": two_seconds, "iterations": 7, "warm_up": 1})
             later = group.ask({"do": "state"})[0]["measured"]
         yield Row(
             scenario="probe",
@@ -48,7 +49,7 @@ def probed_rates(settings: Settings) -> Iterator[Row]:
             seconds=seconds,
             goal="within 25 %",
             is_void=report.is_void,
-            note=f"probed {probed * 8e-6:.0f} Mbit/s, {later * 8e-6:.0f} after four all-reduces",
+            note=f"probed {probed * 8e-6:.0f} Mbit/s, {later * 8e-6:.0f} after eight all-reduces",
         )
 
 

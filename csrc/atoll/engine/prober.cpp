@@ -27,12 +27,10 @@ constexpr std::uint64_t kMaxBytesOnShortPath = 64u << 20;
 // Acknowledgements come in bursts, so rates are compared over intervals of two round trips.
 constexpr Nanos kRoundTripsPerInterval = 2;
 constexpr double kMinGrowth = 1.15;
-// The line is full after this many intervals without growth. Above kWideIntervalBytes, socket
-// buffers may be the limit, until further connections have passed through their own slow start
+// The line is full after this many intervals without growth. Growth also pauses while replies wait
+// behind the peer's own filler, and while further connections pass through their slow start
 // (net/connections_in_use.h).
-constexpr std::uint32_t kFlatIntervals = 2;
-constexpr std::uint32_t kFlatIntervalsOnWidePath = 4;
-constexpr double kWideIntervalBytes = 5 << 20;
+constexpr std::uint32_t kFlatIntervals = 5;
 constexpr Nanos kMaxGrowingBurst = 8 * kSecond;
 
 // Returns incompressible bytes.
@@ -139,9 +137,7 @@ Nanos Prober::burst_duration(const Probe& probe) {
 // Returns when the burst ends, as far as is known now. It leaves half of the probe's time for the
 // filler in flight to arrive.
 Nanos Prober::burst_end(const Probe& probe) {
-  const bool wide = probe.interval_bytes > kWideIntervalBytes;
-  const bool grows = probe.round_trip >= kLongRoundTrip &&
-                     probe.flat_intervals < (wide ? kFlatIntervalsOnWidePath : kFlatIntervals);
+  const bool grows = probe.round_trip >= kLongRoundTrip && probe.flat_intervals < kFlatIntervals;
   const Nanos longest =
       std::min(kMaxGrowingBurst, (probe.request.deadline - probe.burst_started_at) / 2);
   return probe.burst_started_at + std::max(burst_duration(probe), grows ? longest : 0);

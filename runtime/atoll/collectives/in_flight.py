@@ -15,7 +15,7 @@ from atoll import errors
 from atoll.activity import Activity
 from atoll.collectives.deadlines import OpDeadlines
 from atoll.collectives.handle import Handle
-from atoll.collectives.link_watch import LinkWatch
+from atoll.collectives.link_watch import UNTELLING_KINDS, LinkWatch
 from atoll.collectives.options import nanos
 from atoll.collectives.tensors import wire_dtype
 
@@ -237,7 +237,7 @@ class Collectives:
             self.activity.alive()
         if self._observe is not None:
             self._observe(kind, outcome)
-        if self._link_watch is not None and outcome.code == "ok":
+        if self._link_watch is not None and outcome.code == "ok" and kind not in UNTELLING_KINDS:
             self._link_watch.op_over(outcome.epoch, outcome.plan)
 
     def expiry_of(self, op: int, outcome: _core.Outcome, what: str) -> errors.AtollError | None:

@@ -19,14 +19,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SLOWER, FASTER = 0.7, 1.6
-"""A link outside these multiples of its expected rate is corrected."""
+SLOWER, FASTER = 0.7, 1.33
+"""A link outside these multiples of its expected rate is corrected. A smaller change would cause no
+new view (`atoll.membership.topology.RATE_CHANGE`)."""
 CHECK_INTERVAL_S = 1.0
 FIRST_WAIT_S, LONGEST_WAIT_S = 5.0, 600.0
 """The pause between two corrections doubles until one leads to a new view."""
 EVEN_PLANS = frozenset({"direct", "mesh", "doubling"})
 """Plans in which a link cannot appear faster than its share in the direct plan. Mesh and doubling
 qualify because their small vectors finish before a rate is observed."""
+UNTELLING_KINDS = frozenset({"barrier", "gather_in_island", "fetch"})
+"""These ops send nothing large, so they say nothing about this member's links."""
 
 
 def find_deviating(links: Sequence[LinkStats], *, faster: bool) -> dict[bytes, float]:

@@ -11,6 +11,9 @@ from atoll.membership.topology import partner, window_count
 _MAX_DELAY_S = 10.0
 """A probe waits this long for the one before it, with which it would share the line. Then it is
 left out, and its link counts as typical."""
+_DOUBTFUL, _SIMILAR_RTT = 0.5, 4.0
+"""A link below this part of the best rate is probed once more, because other traffic may have been
+in the way. Links whose round trip is shorter by the second factor are no yardstick."""
 
 
 class LinkProbes:
@@ -26,6 +29,8 @@ class LinkProbes:
         self._due: list[tuple[float, PeerId]] = []
         self._running: set[PeerId] = set()
         self._measuring = False
+        self._probed_once: set[PeerId] = set()  # in this measurement
+        self._repeated: set[PeerId] = set()
         self._figures: dict[PeerId, LinkFigures] = {}
         self._uncorrected: dict[PeerId, LinkFigures] = {}  # before this view's corrections
         self._corrected_epoch = 0
@@ -44,7 +49,7 @@ class LinkProbes:
         self._number, self._epoch = measure.number, measure.epoch
         self._burst_s = measure.burst_s
         self._measuring = True
-        self._due = []
+        self._due, self._probed_once, self._repeated = [], set(), set()
         if not self._probes:
             return
         rank = view.ids.index(self._peer)
@@ -57,6 +62,9 @@ class LinkProbes:
         self, view: View, linked: frozenset[PeerId], now_s: float
     ) -> list[tuple[PeerId, float]]:
         """Returns the peers to probe now, with burst lengths. A new view cancels the schedule."""
+        if not (self._due or self._running):
+            self._repeated |= (doubtful := set(filter(self._is_doubtful, self._probed_once)))
+            self._due, self._probed_once = [(now_s, peer) for peer in sorted(doubtful)], set()
         if self._due and view.epoch != self._epoch:
             self._due = []
         self._due = [(at_s, peer) for at_s, peer in self._due if now_s < at_s + _MAX_DELAY_S]
@@ -70,9 +78,22 @@ class LinkProbes:
     def probed(self, peer: PeerId, figures: LinkFigures | None) -> None:
         """Records the result of a probe. `figures` is None if the probe failed."""
         self._running.discard(peer)
-        if figures is not None:
-            self._figures[peer] = figures
-            self._uncorrected.pop(peer, None)
+        if figures is None:
+            return
+        if peer not in self._repeated:
+            self._probed_once.add(peer)
+        elif figures.rate_bytes_per_s < self._figures.get(peer, figures).rate_bytes_per_s:
+            return
+        self._figures[peer] = figures
+        self._uncorrected.pop(peer, None)
+
+    def _is_doubtful(self, peer: PeerId) -> bool:
+        own = self._figures.get(peer)
+        return own is not None and any(
+            own.rate_bytes_per_s < _DOUBTFUL * other.rate_bytes_per_s
+            for other in self._figures.values()
+            if own.rtt_s < _SIMILAR_RTT * other.rtt_s
+        )
 
     def corrected(self, times: Mapping[PeerId, float], epoch: int) -> Links | None:
         """Scales the rates of view `epoch` by observed factors and returns the updated results.

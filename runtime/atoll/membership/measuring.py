@@ -20,8 +20,9 @@ MAX_BURST_S = 0.1
 ALL_WINDOWS_S = 8.0
 """Target length of all probe windows together; large views exceed it. A burst on a long path takes
 a second or more, and delays the member's next one."""
-RESULTS_TIMEOUT_S = 5.0
-"""The coordinator waits this long for results after the last probe window."""
+RESULTS_TIMEOUT_S = 20.0
+"""The coordinator waits this long for results after the last probe window. On long paths a member's
+probes take seconds each, and a view with the first results would cancel the others."""
 
 
 def on_links(state: State, peer: Peer, message: Links) -> None:

@@ -7,6 +7,7 @@ from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
+from atoll.collectives.in_flight import Collectives
 from atoll.collectives.link_watch import FIRST_WAIT_S, LONGEST_WAIT_S, LinkWatch, find_deviating
 
 ONE, TWO = b"\x01" * 16, b"\x02" * 16
@@ -37,7 +38,7 @@ class Simulation:
 
 def test_only_links_outside_the_tolerance_deviate():
     assert (
-        find_deviating([link(0, 0), link(0, 8e6), link(6e6, 8e6), link(12e6, 8e6)], faster=True)
+        find_deviating([link(0, 0), link(0, 8e6), link(6e6, 8e6), link(10e6, 8e6)], faster=True)
         == {}
     )
     assert find_deviating([link(8e6, 8e6), link(4e6, 8e6, TWO)], faster=False) == {TWO: 0.5}
@@ -98,3 +99,15 @@ def test_fast_links_are_not_corrected_in_a_view_with_ring_ops():
     sim.links = [link(4e6, 8e6)]
     sim.run(30, epoch=4, plan="ring")
     assert sim.corrections[-1][1] == {ONE: 0.5}
+
+
+def test_barriers_and_votes_between_the_exchanges_do_not_hide_a_fast_link():
+    sim = Simulation()
+    sim.links = [link(12e6, 8e6)]
+    engine = SimpleNamespace(release=lambda op: None)
+    collectives = Collectives(engine, op_timeout_s=1, explain=lambda error: error)
+    collectives._link_watch = sim.watch
+    for kind, plan in [("barrier", ""), ("gather_in_island", ""), ("all_reduce", "direct")] * 3:
+        sim.now_s += 1
+        collectives.settled(1, kind, SimpleNamespace(code="ok", epoch=2, plan=plan))
+    assert [ratios for _, ratios in sim.corrections] == [{ONE: 1.5}]

@@ -230,6 +230,7 @@ class Member(PeerBench):
             if other != self.machine.peer:
                 self.feed(LinkUp(peer=other))
         self.install(4)
+        self.rates = {}
 
     def install(self, epoch: int, topology: bytes = b"") -> list[PeerAction]:
         view = View(epoch=epoch, members=self.infos)
@@ -249,12 +250,11 @@ class Member(PeerBench):
         end_s = self.now_s + seconds
         self.sent: list[PeerMessage] = []
         while self.now_s < end_s:
-            for action in list(actions):
+            for action in actions:  # The list grows.
                 if isinstance(action, Probe):
-                    probes.append((self.now_s - 100.0, action.peer))
-                    actions = actions + self.feed(
-                        EngineProbed(peer=action.peer, figures=link(1e6 * action.peer[0]))
-                    )
+                    probes.append((self.now_s - 100.0, peer := action.peer))
+                    rate = next(self.rates[peer]) if self.rates else 1e6 * peer[0]
+                    actions += self.feed(EngineProbed(peer=peer, figures=link(rate)))
             self.sent += [a.message for a in actions if isinstance(a, SendMessage)]
             self.now_s += 0.05
             actions = self.feed(Tick())
@@ -275,6 +275,15 @@ def test_both_ends_of_a_link_probe_in_the_same_window():
         assert [report.number for report in member.reports] == [3]
         assert len(member.reports[0].figures) == 2
     assert sorted(when.values()) == [[0, 0], [1, 1], [2, 2]]
+
+
+@pytest.mark.parametrize(("second", "kept"), [(9e6, 9e6), (1e6, 2e6)])
+def test_a_much_slower_link_is_probed_once_more_and_keeps_its_best(second, kept):
+    member = Member("a")
+    member.rates = {B: iter([1e7]), C: iter([2e6, second])}
+    member.measure()
+    assert sorted(peer for _, peer in member.run(1.5)) == [B, C, C]
+    assert [report.figures[C] for report in member.reports] == [link(kept)]
 
 
 def test_only_links_with_a_fresh_end_are_probed():
