@@ -20,6 +20,8 @@ from atoll.data import journal
 
 # Only a failing test waits this long. A busy machine may need it to import torch.
 DEADLINE_S = 60.0
+# A job survives this, so only its output shows it.
+COORDINATOR_FAULT = "internal error in the coordinator"
 
 
 def processes_with(variable: str, value: str) -> list[int]:
@@ -117,6 +119,7 @@ class Job:
     def __exit__(self, *_: object) -> None:
         self.process.send_signal(signal.SIGINT)
         self.process.wait(20)
+        assert COORDINATOR_FAULT not in self.log(), self.log()[-4000:]
 
     def events(self, *kinds: str) -> list[dict[str, Any]]:
         lines = self._events.read_text().split("\n")[:-1] if self._events.exists() else []
@@ -163,6 +166,7 @@ def run_islands(
     words += [f"--nproc-per-node={processes}"] if processes > 1 else []
     done = forked.run(["-m", "atoll_launcher", *words, script, *arguments], **options)
     assert done.returncode == 0, done.stdout + done.stderr + logs_of_islands(folder)
+    assert COORDINATOR_FAULT not in done.stderr, done.stderr
     assert_last_round_is_stored(done.stdout, folder / "logs")
     return done.stdout
 
@@ -225,6 +229,7 @@ class Launcher:
             *lines, self._partial = (self._partial + data).split(b"\n")
             self.events += [json.loads(line) for line in lines]
         assert processes_with("ATOLL_LOG_DIR", str(self.log_dir)) == []
+        assert COORDINATOR_FAULT not in (err or ""), err
         if (
             self.process.returncode == 0
             and out

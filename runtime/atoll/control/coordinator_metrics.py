@@ -135,7 +135,7 @@ class CoordinatorMetrics:
         self._stands_still.set(verdict.stands_still)
         levels = dict.fromkeys(KINDS, 0)
         for finding in verdict.findings:
-            levels[finding.kind] = max(levels[finding.kind], finding.level.rank)
+            levels[finding.kind] = max(levels.get(finding.kind, 0), finding.level.rank)
         for kind, level in levels.items():
             self._findings.labels(self._job, kind).set(level)
 

@@ -103,10 +103,12 @@ def below_floor(facts: JobFacts) -> Iterator[Finding]:
     """Reports that the job waits because it has too few members."""
     works = [island.work for island in facts.members if island.work.startswith(BELOW_FLOOR)]
     if works:
+        # The count in the text is as old as the island's last heartbeat.
+        wanted = works[0].rpartition(" of ")[2]
         yield Finding(
             kind="floor",
             level=Level.ALARM,
-            text=f"The job is {works[0]}",
+            text=f"The job is {BELOW_FLOOR}: {len(facts.members)} of {wanted}",
             since_s=facts.moved_s,
             advice="add one with atoll run --join, or resume with a lower ATOLL_MIN_MEMBERS",
         )

@@ -184,7 +184,9 @@ def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
     assert resumed.ends(0)[0] == 8
     began = sorted(resumed.notes("began"), key=lambda note: note["island"])
     assert [note["round"] for note in began] == [7, 7, 7]
-    assert kind != "DiLoCo" or [note["has_moments"] for note in began] == [False, True, True]
+    if kind == "DiLoCo":
+        assert [note["has_moments"] for note in began] == [True] * 3
+        assert resumed.log().count("goes on with the moments of round 2") == 1
 
 
 def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):

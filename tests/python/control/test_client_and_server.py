@@ -36,8 +36,8 @@ def test_islands_form_a_view_run_ops_and_leave(coordinator):
     assert first.holders == {first.peer}
     assert harness.barrier(clients) == ["ok"] * 3
     harness.close(clients)
-    departures = [e.departure for e in coordinator.ask(lambda s: s.machine.events(0))]
-    assert departures.count(Departure.FINISHED) == 3
+    events = coordinator.ask(lambda s: s.machine.events(0))
+    assert [e.departure for e in events if e.kind == "left"] == [Departure.FINISHED] * 3
 
 
 def test_a_joiner_starts_at_the_next_op(coordinator):
