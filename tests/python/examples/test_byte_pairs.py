@@ -117,6 +117,13 @@ def test_another_text_has_another_fingerprint(tmp_path):
     assert len(fingerprints) == 2
 
 
+@pytest.mark.parametrize("save", [torch.save, lambda tokens, path: tokens.numpy().tofile(path)])
+def test_tokens_in_an_unknown_kind_of_file_are_not_taken_for_a_text(tmp_path, save):
+    save(torch.arange(1000, dtype=torch.int16), tmp_path / "tokens.pt")
+    with pytest.raises(SystemExit, match=r"tokens\.pt is not plain text"):
+        load(tmp_path / "tokens.pt", 1000)
+
+
 def test_a_text_that_is_too_short_is_refused(tmp_path):
     (tmp_path / "text").write_bytes(TEXT)
     with pytest.raises(SystemExit, match="the text is too short for one sequence"):
