@@ -69,7 +69,7 @@ def test_standalone_training_learns_and_is_reproducible(options):
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_ends_with_a_validation_loss(options, method):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-    words = [SCRIPT, *options, "--steps=15", "--eval-every=2", "--layers=4", "--held-out=5"]
+    words = [SCRIPT, *options, "--steps=15", "--eval-every=2", "--held-out=5"]
     run = forked.run([*words, "--method", method], env=env, timeout=100)
     assert run.returncode == 0, run.stderr
     assert [match[1] for match in REPORT.finditer(run.stdout)] == ["2", "3"]
