@@ -19,11 +19,12 @@ from typing import Any, assert_never
 
 from atoll.checkpoint.status import END, SAVE
 from atoll.membership.departure import ROUND_FRACTION
-from atoll.membership.messages import Departure
+from atoll.membership.messages import JOB_STOPPED, Departure
 from atoll.pb import control_pb2 as pb
 from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S
 from atoll.watching.discovery import metrics_endpoint
 from atoll.watching.phrases import time_tag
+from atoll.watching.verdict import Stage
 from atoll_launcher import exit_codes
 from atoll_launcher.islands import preflight, spot
 from atoll_launcher.islands import supervisor_events as sv
@@ -153,6 +154,7 @@ class Job:
         self._sigterm_s: float | None = None  # time of the first SIGTERM
         self._stop_reason = ""
         self._attempt = 0
+        self._final_round = 0  # of a job that other launchers' islands have completed
         self._last_words = LastWords(
             {one.label(n) for one in plan.islands if one.count > 1 for n in range(one.count)},
             display.line,
@@ -218,7 +220,11 @@ class Job:
             self._children.close()
             self._saves.close()
         outcome, self.stored = sum_up(
-            outcome, self._saves.newest, self._saves.statuses, self._last_holders()
+            outcome,
+            self._saves.newest,
+            self._saves.statuses,
+            self._last_holders(),
+            self._final_round,
         )
         islands = self._supervisor.islands
         verdict = self._observer.verdict
@@ -298,13 +304,15 @@ class Job:
         self._display.flush(ended.label)
         if ended.error:
             self._display.failure(ended.label, traceback_lines(ended.tail))
+        # A script that obeys a stop may still be freeing its memory when its time is over.
+        is_cut_short = bool(self._stop_reason) and ended.signal == signal.SIGKILL
         self._emit(
             Kind.EXITED,
             ended.island,
             pid=ended.pid,
             code=ended.code,
             signal=ended.signal,
-            error=ended.error,
+            error=ended.error or (JOB_STOPPED if is_cut_short else ""),
             log=str(ended.log),
         )
 
@@ -429,6 +437,11 @@ class Job:
         if others != self._other_island_count:
             self._other_island_count = others
             self._feed(sv.OthersPresent(count=others))
+        finished = {one.island for one in status.departed if one.reason == pb.DEPARTURE_FINISHED}
+        is_elsewhere = bool(finished) and finished.isdisjoint(self._islands)
+        if status.verdict.stage == Stage.FINISHED and is_elsewhere:
+            self._final_round = status.round
+            self._feed(sv.JobComplete())
 
     def _record_peer(self, island: str, peer: bytes, member: bool) -> None:
         """Infers a join from the status, since a coordinator that crashed may lose the event."""

@@ -58,16 +58,18 @@ class Stored:
         newest: Names the newest whole checkpoint.
         last: The status with the last committed round.
         problem: Why a location has not taken that round.
+        final_round: The job's last round, if only other launchers' islands have reached it.
     """
 
     newest: SaveStatus = field(default_factory=SaveStatus)
     last: SaveStatus = field(default_factory=SaveStatus)
     problem: str = ""
+    final_round: int = 0
 
     @property
     def shortfall(self) -> str:
         """Says that the last committed round is not stored, or is empty."""
-        if self.last.round <= self.newest.stored_round:
+        if self.final_round or self.last.round <= self.newest.stored_round:
             return ""
         why = self.problem or "a process ended before it had written its part"
         return f"{self.last.unit} {self.last.round} was committed but is NOT stored: {why}"
@@ -79,11 +81,24 @@ class Stored:
         if not newest.stored_round:
             return ""
         line = f"{newest.unit} {newest.stored_round} is stored in {newest.url}"
+        if self._is_outdated:
+            return (
+                f"{line} (the job went on to {newest.unit} {self.final_round} without this "
+                "launcher's islands; the last lines of the others say where that is stored)"
+            )
         if newest.is_split:
             return f"{line} (this machine's parts; copy the other machines' shard-* folders there)"
-        if self.problem and not self.shortfall:
+        if self._has_fallen_back:
             return f"{line} (on the local disk, because {self.problem})"
         return line
+
+    @property
+    def _is_outdated(self) -> bool:
+        return self.final_round > self.newest.stored_round
+
+    @property
+    def _has_fallen_back(self) -> bool:
+        return bool(self.problem) and not self.shortfall
 
     def advice(self, arguments: Sequence[str], enrolled: Path | None = None) -> list[str]:
         """Returns the commands to export and to resume, given the arguments of `atoll`.
@@ -97,12 +112,19 @@ class Stored:
         command = shlex.join(["atoll", *_without_secrets(arguments)])
         if enrolled is not None:
             command = f"ATOLL_TLS_DIR={shlex.quote(str(enrolled))} {command}"
+        if self._has_fallen_back:  # A script that names its location ignores the URL below.
+            command = f"ATOLL_CHECKPOINT_FOLDER={shlex.quote(url)} {command}"
         resume = f"ATOLL_CHECKPOINT_URL={shlex.quote(url)} {command}"
-        return [f"to export: {export}", f"to resume: {resume}"] if self.line else []
+        is_of_use = self.line and not self._is_outdated
+        return [f"to export: {export}", f"to resume: {resume}"] if is_of_use else []
 
 
 def sum_up(
-    outcome: Finish, newest: SaveStatus, statuses: Sequence[SaveStatus], holders: Collection[str]
+    outcome: Finish,
+    newest: SaveStatus,
+    statuses: Sequence[SaveStatus],
+    holders: Collection[str],
+    final_round: int = 0,
 ) -> tuple[Finish, Stored]:
     """Returns the outcome, which fails if a successful run has not stored its last round.
 
@@ -111,7 +133,8 @@ def sum_up(
     counted = [one for one in statuses if outcome.code or one.island in holders]
     last = max(counted, key=lambda one: one.round, default=SaveStatus())
     problems = (one.problem for one in counted if one.round == last.round)
-    stored = Stored(newest=newest, last=last, problem=next(filter(None, problems), ""))
+    problem = next(filter(None, problems), "")
+    stored = Stored(newest=newest, last=last, problem=problem, final_round=final_round)
     if stored.shortfall and not outcome.code:
         message = f"{outcome.message}; {stored.shortfall}"
         outcome = replace(outcome, code=exit_codes.NOT_STORED, message=message)

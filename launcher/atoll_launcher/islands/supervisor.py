@@ -26,6 +26,7 @@ from atoll_launcher.islands.supervisor_events import (
     Event,
     Finish,
     GaveUp,
+    JobComplete,
     JobStopped,
     Joined,
     Kill,
@@ -63,6 +64,7 @@ SILENT_S = 60.0
 # are at most a round behind, and a round between machines takes seconds.
 LINGER_S = 10.0
 NEVER_JOINED = "its script has ended without joining the job: it never called atoll.join()"
+COMPLETED_ELSEWHERE = "islands of other launchers have completed the job; none of these finished"
 
 
 class IslandState(enum.Enum):
@@ -170,6 +172,9 @@ class Supervisor:
                 actions = self._check_floor(now)
             case JobStopped():
                 actions = self._on_job_stopped(now)
+            case JobComplete():
+                self._job_complete = True
+                actions = self._drop_waiting()
             case StopRequested():
                 actions = self._on_stop_requested(event, now)
             case Removed():
@@ -527,7 +532,7 @@ class Supervisor:
             message = f"{finished} of {total} islands finished, {left} left when asked to"
             return Finish(code=exit_codes.OK, message=message)
         if finished == 0:
-            message = "no island finished"
+            message = COMPLETED_ELSEWHERE if self._job_complete else "no island finished"
             return Finish(
                 code=exit_codes.BELOW_MINIMUM, message=message, shown=self._island_to_blame()
             )

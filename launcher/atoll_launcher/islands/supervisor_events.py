@@ -90,6 +90,11 @@ class JobStopped:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class JobComplete:
+    """Islands of other launchers have trained the job to its end, so it admits no island."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequested:
     """The user wants to stop. A second request kills the islands immediately."""
 
@@ -143,6 +148,7 @@ Event = (
     | RestartRequested
     | OthersPresent
     | JobStopped
+    | JobComplete
     | StopRequested
     | Removed
     | LeaveRequested

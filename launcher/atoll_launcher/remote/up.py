@@ -32,7 +32,7 @@ from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import preflight, stored
 from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.job import DRAINED, REMOVAL_REASONS, STOP_SIGNALS
-from atoll_launcher.islands.supervisor import Supervisor
+from atoll_launcher.islands.supervisor import COMPLETED_ELSEWHERE, Supervisor
 from atoll_launcher.islands.supervisor_driver import SupervisorDriver
 from atoll_launcher.outlets.outlets import open_outlets
 from atoll_launcher.remote import up_commands
@@ -379,6 +379,9 @@ class Up:
         left = removal_reason(self._removed[name], islands_of(name, host))
         if code == exit_codes.TERMINATED and self._sigterm_s is not None:
             self._late_hosts.append(name)
+        if COMPLETED_ELSEWHERE in process.last_message:  # Its islands are lost, and did not fail.
+            self._feed(sv.Missing(island=name))
+            self._feed(sv.JobComplete())
         final = is_revoked or code in FINAL_EXIT_CODES
         is_misfit = bool(code) and stored.is_refusal(process.last_message)
         if code in (exit_codes.NOT_STORED, exit_codes.DIVERGED):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shlex
 import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ from ports import free_port
 pytestmark = pytest.mark.processes
 
 OWN_DISK = "settings['checkpoint_url'] = os.path.abspath(f'disk-of-{island}')"
+STAYS_AWAY = "if os.environ['ATOLL_RESTART'] != '0': time.sleep(1000)"
 
 
 def rounds_in(url):
@@ -152,6 +156,16 @@ def test_the_local_disk_takes_all_parts_if_the_store_fails_one(tmp_path, fault):
     assert f"on the local disk, because {tmp_path}/bucket" in run.log().splitlines()[-1]
 
 
+def test_the_printed_command_resumes_from_the_local_disk_if_the_script_names_the_store(tmp_path):
+    names = "settings['checkpoint_url'] = os.path.abspath('bucket')"
+    run = Run(tmp_path, "DiLoCo", 3, "", start=f"{names}; before_each_file(fail, '/bucket')")
+    assert run.ends(0) == (3, str(tmp_path / "checkpoints"))
+    variables = re.findall(r" ATOLL_(\w+)=(\S+)", run.log().partition("to resume:")[2])
+    resumed = Run(tmp_path, "DiLoCo", 4, "", name="resumed", start=names, **dict(variables))
+    assert resumed.ends(0) == (4, str(tmp_path / "bucket"))
+    assert [note["round"] for note in resumed.notes("began")] == [3]
+
+
 def test_a_full_disk_is_announced_and_fails_the_run_only_after_the_script(tmp_path):
     full = "import shutil; usage = shutil.disk_usage('.')._replace(free=9)\n"
     full += "shutil.disk_usage = lambda _: usage; before_each_file(fail)"
@@ -204,21 +218,39 @@ def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):
     assert rounds_in(url) == [round_, 30]
 
 
-def test_atoll_up_saves_on_every_host_and_resumes(tmp_path):
-    def up(name, rounds, *flags):
-        hosts = "".join(
-            f"[hosts.{host}]\nssh = 'local'\ndir = '{tmp_path / host}'\n"
-            for host in ("palm", "reef")
-        )
-        (tmp_path / "job.toml").write_text(
-            f"[job]\nscript = '{SCRIPT}'\nargs = \"DiLoCo {rounds} 'step=time.sleep(0.01)'\"\n"
-            f"[coordinator]\nport = {free_port()}\n{hosts}"
-        )
-        (tmp_path / name).mkdir()
-        return Launcher(tmp_path / name, ["up", *flags, str(tmp_path / "job.toml")])
+def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
+    dies = "if done == 3: session._checkpoints._site.places[0].checkpointer.wait(); die()"
+    options = {"start": STAYS_AWAY, "step": dies, "CHECKPOINT_EVERY": 2}
+    with Run(tmp_path / "down", "DiLoCo", 7, "--min-islands=2", **options) as down:
+        assert Run(tmp_path / "other", "DiLoCo", 7, f"--join={down.address}").ends(0)[0] == 7
+        assert down.ends(4)[0] == 2
+    assert "(the job went on to round 7 without" in down.log()
+    assert "other launchers have completed the job" in down.log().splitlines()[-1]
+    assert not re.search("to export|NOT stored", down.log())
 
-    for host in ("palm", "reef"):
-        (tmp_path / host).mkdir()
+
+def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'"):
+    for each in ("palm", "reef", name):
+        (folder / each).mkdir(exist_ok=True)
+    hosts = "".join(
+        f"[hosts.{host}]\nssh = 'local'\ndir = '{folder / host}'\n" for host in ("palm", "reef")
+    )
+    (folder / "job.toml").write_text(
+        f"[job]\nscript = '{SCRIPT}'\nargs = {json.dumps(f'DiLoCo {rounds} {hooks}')}\n"
+        f"[coordinator]\nport = {free_port()}\n{hosts}"
+    )
+    return Launcher(folder / name, ["up", *flags, str(folder / "job.toml")])
+
+
+def test_atoll_up_succeeds_if_a_host_is_down_at_the_end(tmp_path):
+    dies = "step=if 'palm' in island and done == 3: die()"
+    hooks = shlex.join([f"start={STAYS_AWAY}", dies])
+    code, out, err = up_on_two_hosts(tmp_path, "up", 7, hooks=hooks).end()
+    assert (code, stored_in(out, is_last_line=True)[0]) == (0, 7), err
+
+
+def test_atoll_up_saves_on_every_host_and_resumes(tmp_path):
+    up = partial(up_on_two_hosts, tmp_path)
     first = up("first", FOREVER)
     first.wait_for("round", round=3)
     first.process.send_signal(signal.SIGINT)

@@ -162,7 +162,8 @@ def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script, join
     asked = launcher.wait_for("note")["time"]
     killed = launcher.wait_for("exited", signal=signal.SIGKILL)["time"]
     assert killed - asked > 0.9 * KILL_AFTER_S, "they were to have two seconds"
-    assert launcher.end()[0] == 130
+    code, out, _ = launcher.end()
+    assert (code, "SIGKILL" in out) == (130, False), "a stop must not read like a crash"
 
 
 def test_a_second_ctrl_c_kills_immediately(script, join):
