@@ -1,5 +1,6 @@
 // Tests pair ops (exchange, send and recv), and the Offered and Begun notifications.
 
+#include "atoll/topology/topology.h"
 #include "op_samples.h"
 
 namespace atoll_core::testing {
@@ -128,6 +129,68 @@ TEST(Send, ATimeoutAfterDeliveryDoesNotAffectTheNextSend) {
   EXPECT_TRUE(net.ended_with(1, recv, Code::ok));
   EXPECT_TRUE(net.ended_with(0, send, Code::ok));
   EXPECT_EQ(got.out, more.in);
+}
+
+// Returns a view of two members with a slow and long path, on which chunks are small.
+View measured_view(Epoch epoch) {
+  Topology topology;
+  topology.members = 2;
+  topology.links = {{}, {1e6, 0.1}, {1e6, 0.1}, {}};
+  topology.egress_bytes_per_s = topology.ingress_bytes_per_s = {1e6, 1e6};
+  derive(topology);
+  View view = Loopback::view_of(epoch, {0, 1});
+  view.topology = std::make_shared<const Topology>(std::move(topology));
+  return view;
+}
+
+TEST(Send, SurvivesNewLinkFiguresInEveryOrder) {
+  std::array steps = {0, 1, 2, 3};  // each side submits, and each side installs
+  std::uint64_t seed = 0;
+  do {
+    for (const bool delivers : {false, true}) {
+      SCOPED_TRACE(++seed);
+      Loopback net(2);
+      net.shuffle(seed);
+      net.install_all();
+      Buffers sent = filled(300'001, 1);
+      Buffers got = filled(300'001, 0);
+      OpId send = 0;
+      OpId recv = 0;
+      for (const int step : steps) {
+        if (step == 0) send = net.submit(0, make_send_request(net, sent, 1, 5, 0));
+        if (step == 1) recv = net.submit(1, make_recv_request(net, got, 0, 5));
+        if (step >= 2) {
+          Core& core = net.core(static_cast<std::size_t>(step - 2));
+          core.fence(1, Change::drain, 0);
+          core.install(measured_view(2), {}, Change::drain, 0);
+          net.collect();
+        }
+        if (delivers) net.run();
+      }
+      net.run();
+      ASSERT_TRUE(net.ended_with(0, send, Code::ok));
+      ASSERT_TRUE(net.ended_with(1, recv, Code::ok));
+      ASSERT_EQ(got.out, sent.in);
+      ASSERT_TRUE(net.blamed().empty());
+    }
+  } while (std::ranges::next_permutation(steps).found);
+}
+
+TEST(Send, EndsWithAnAbortThatKeepsTheMembers) {
+  Loopback net(2);
+  net.install_all();
+  Buffers old = filled(8, 1);
+  const OpId lost = net.submit(0, make_send_request(net, old, 1, 5, 0));
+  net.run();
+  net.install_all(2);
+  EXPECT_TRUE(net.ended_with(0, lost, Code::peer_lost));
+  Buffers sent = filled(8, 2);
+  Buffers got = filled(8, 0);
+  const OpId recv = net.submit(1, make_recv_request(net, got, 0, 5));
+  net.submit(0, make_send_request(net, sent, 1, 5, 0));
+  net.run();
+  EXPECT_TRUE(net.ended_with(1, recv, Code::ok));
+  EXPECT_EQ(got.out, sent.in);
 }
 
 TEST(Listening, ReportsNewAndWaitingUnmatchedSends) {

@@ -184,7 +184,7 @@ class Core {
   // Installs `view`. An abort switches immediately: ops numbered below `first_ops` commit, and the
   // others rerun. A drain switches once all ops below `first_ops` have committed in the current
   // view. A peer that is not in `view` is left without a view. Epochs that are not newer than the
-  // installed one are ignored.
+  // installed one are ignored. Pair ops fail, except in a drain that keeps the members.
   void install(const View& view, const FirstOps& first_ops, Change kind, Nanos now);
 
   // Returns the memory into which the frame's payload should be received, and sets `op` to the op

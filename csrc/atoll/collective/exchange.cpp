@@ -1,5 +1,5 @@
-// Pair ops: exchange, send and recv. They bypass the channel's order and the commit rule, and never
-// outlive the view in which they started.
+// Pair ops: exchange, send and recv. They bypass the channel's order and the commit rule. They end
+// with their view, unless a drain leads to a view of the same members.
 
 #include <deque>
 #include <set>
@@ -48,14 +48,15 @@ void Core::State::begin_exchange(const OpRequest& request) {
   params.wire_channel = key.channel;
   params.sequence = request.tag;
   params.op = request.id;
-  params.description = describe(request);
+  const OpDescription planned = describe(request);
+  params.description = planned;
+  params.description.chunk_bytes = pair_unit_bytes(planned.chunk_bytes);
   params.priority = request.priority;
   params.pair = true;
   params.partner = key.partner;
   params.sends_done = request.kind != OpKind::send;
   params.awaits_done = request.kind != OpKind::recv;
-  exchange.run.begin(
-      params, make_plan(request, params.description, context.self, context.view, {}, workers));
+  exchange.run.begin(params, make_plan(request, planned, context.self, context.view, {}, workers));
   if (!early.empty()) replay_early(exchange.run, key.partner);
   advance_exchange(key);
 }
@@ -101,7 +102,7 @@ void Core::State::listen(Channel channel) {
     if (rank == context.self) continue;
     const PeerId& peer = context.view.members[rank];
     const Channel wire = channel | kExchangeBit | (rank < context.self ? kSendUpBit : kSendDownBit);
-    for (const EarlyFrames::Key& key : early.started(peer, context.view.epoch, wire)) {
+    for (const EarlyFrames::Key& key : early.started(peer, context.pair_epoch, wire)) {
       context.actions.emplace_back(Offered{peer, channel, key.sequence});
     }
   }

@@ -25,7 +25,7 @@ bool is_op_frame(FrameType type) {
 }  // namespace
 
 std::span<std::byte> Core::State::place(const PeerId& from, const FrameHeader& header, OpId& op) {
-  if (closed || frozen || !member || header.epoch != context.view.epoch) return {};
+  if (closed || frozen || !member || header.epoch != context.epoch_of(header.channel)) return {};
   const auto rank = ranks.find(from);
   if (rank == ranks.end() || rank->second == context.self || header.sender_rank != rank->second) {
     return {};
@@ -68,12 +68,12 @@ Status Core::State::deliver(const PeerId& from, const FrameHeader& header,
   if (!is_op_frame(header.type)) return violation(from, header, "it is none for an op");
   if (header.length != payload.size()) return violation(from, header, "its length is wrong");
   if (header.epoch == 0) return violation(from, header, "no op runs before the first view");
-  if (header.epoch < context.view.epoch ||
-      (header.epoch == context.view.epoch && (frozen || !member))) {
+  const Epoch epoch = context.epoch_of(header.channel);
+  if (header.epoch < epoch || (header.epoch == epoch && (frozen || !member))) {
     ++tally.stale_frames;
     return Unit{};
   }
-  if (header.epoch > context.view.epoch) {
+  if (header.epoch > epoch) {
     ++tally.early_frames;
     return early.add(from, header, payload);
   }
@@ -174,7 +174,8 @@ void Core::State::emit_begun(Channel channel) {
 void Core::State::replay_early(Run& run, Rank from) {
   const PeerId& peer = context.view.members[from];
   const Run::Params& params = run.params();
-  const EarlyFrames::Key key{context.view.epoch, params.wire_channel, params.sequence};
+  const EarlyFrames::Key key{context.epoch_of(params.wire_channel), params.wire_channel,
+                             params.sequence};
   for (const EarlyFrames::Frame& frame : early.take(peer, key)) {
     const Verdict verdict = frame.header.sender_rank == from
                                 ? run.handle(from, frame.header, frame.payload)
@@ -219,8 +220,8 @@ void Core::State::replay_early_from_members(Run& run) {
 // Ends a run and discards the frames still buffered for it.
 void Core::State::end_run(Run& run) {
   if (run.has_deferred_frames) {
-    const EarlyFrames::Key key{context.view.epoch, run.params().wire_channel,
-                               run.params().sequence};
+    const Channel wire = run.params().wire_channel;
+    const EarlyFrames::Key key{context.epoch_of(wire), wire, run.params().sequence};
     for (const PeerId& peer : context.view.members) (void)early.take(peer, key);
   }
   run.end();

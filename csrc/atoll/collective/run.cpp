@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "atoll/collective/early_frames.h"
+
 namespace atoll_core {
 
 Code code_of(Reason reason) {
@@ -32,9 +34,14 @@ Reason more_severe(Reason a, Reason b) {
 
 void RunContext::enter(const View& next, Rank rank) {
   view = next;
+  pair_epoch = next.epoch;
   self = rank;
   eager.assign(view.size(), EagerLoad{});
   send_queues.assign(view.size(), {});
+}
+
+Epoch RunContext::epoch_of(Channel wire) const {
+  return (wire & kExchangeBit) != 0 ? pair_epoch : view.epoch;
 }
 
 void RunContext::schedule(Rank to, Run& run) {
@@ -69,7 +76,7 @@ FrameHeader Run::header(FrameType type) const {
   FrameHeader header;
   header.type = type;
   header.channel = params_.wire_channel;
-  header.epoch = context_.view.epoch;
+  header.epoch = context_.epoch_of(params_.wire_channel);
   header.sequence = params_.sequence;
   header.sender_rank = context_.self;
   return header;

@@ -68,6 +68,9 @@ class Run;
 // The state of the core that all runs share.
 struct RunContext {
   View view;
+  // The epoch in the frames of pair ops: that of the last view that changed the members or followed
+  // an abort. All members agree on it, because a drain begins only after all have installed a view.
+  Epoch pair_epoch = 0;
   Rank self = 0;
   std::size_t eager_bytes = 0;
   Rank flat_done_members = 0;    // larger views send DONE(0) along a tree
@@ -76,8 +79,11 @@ struct RunContext {
   // By rank: the runs that have data for that member, most urgent first.
   std::vector<std::vector<Run*>> send_queues;
 
-  // Switches to a new view, in which this member has `rank`.
+  // Switches to a new view, in which this member has `rank`. All runs must have ended.
   void enter(const View& next, Rank rank);
+
+  // Returns the epoch that current frames of a wire channel carry.
+  [[nodiscard]] Epoch epoch_of(Channel wire) const;
 
   // Adds the run to a member's send queue, and emits DataReady if the queue was empty.
   void schedule(Rank to, Run& run);

@@ -47,7 +47,7 @@ struct ChannelState {
   }
 };
 
-// Identifies a running pair op within the current view.
+// Identifies a running pair op within the current RunContext::pair_epoch.
 struct ExchangeKey {
   Channel channel = 0;  // as on the wire
   Sequence tag = 0;
@@ -103,7 +103,7 @@ struct Core::State {
 
   std::map<Channel, ChannelState> channels;
   std::map<ExchangeKey, Exchange> exchanges;
-  // Exchanges of this view that failed here. Their late frames are ignored.
+  // Exchanges that failed here. Their late frames are ignored.
   RecentExchanges failed_exchanges;
   // Completed recvs. A sender that has not seen the completion yet may still send a failure.
   RecentExchanges completed_recvs;
@@ -167,7 +167,7 @@ struct Core::State {
   void fence(std::uint64_t attempt, Change kind);
   void install(const View& view, const FirstOps& first_ops, Change kind);
   bool try_switch();
-  void switch_to(const View& view, const FirstOps& first_ops);
+  void switch_to(const View& view, const FirstOps& first_ops, Change kind);
   void commit_or_rerun(ChannelState& channel, Sequence first_op, bool stays);
   void set_next_op(ChannelState& channel, Sequence first_op);
   [[nodiscard]] Progress progress() const;

@@ -31,7 +31,7 @@ void Core::State::install(const View& view, const FirstOps& first_ops, Change ki
   if (view.epoch <= context.view.epoch) return;
   for (const auto& [id, first_op] : first_ops) channel(id);
   if (kind == Change::abort || !member) {
-    switch_to(view, first_ops);
+    switch_to(view, first_ops, kind);
     return;
   }
   pending = PendingInstall{view, first_ops};
@@ -52,11 +52,11 @@ bool Core::State::try_switch() {
   });
   if (!drained) return false;
   const PendingInstall next = std::move(*pending);
-  switch_to(next.view, next.first_ops);
+  switch_to(next.view, next.first_ops, Change::drain);
   return true;
 }
 
-void Core::State::switch_to(const View& view, const FirstOps& first_ops) {
+void Core::State::switch_to(const View& view, const FirstOps& first_ops, Change kind) {
   pending.reset();
   const std::optional<Rank> rank = view.rank_of(self);
   for (auto& [id, each] : channels) {
@@ -65,19 +65,23 @@ void Core::State::switch_to(const View& view, const FirstOps& first_ops) {
     if (each.running) commit_or_rerun(each, first_op, rank.has_value());
     if (rank) set_next_op(each, first_op);
   }
-  end_exchanges(Code::peer_lost);
-  failed_exchanges.clear();
-  completed_recvs.clear();
-
+  const bool same_members = view.members == context.view.members;
+  if (same_members && kind == Change::drain && !frozen) {
+    context.view = view;  // only the link figures are new, so pair ops continue
+  } else {
+    end_exchanges(Code::peer_lost);
+    failed_exchanges.clear();
+    completed_recvs.clear();
+    context.enter(view, rank.value_or(0));
+  }
   member = rank.has_value();
-  if (view.members != context.view.members) members_since = view.epoch;
-  context.enter(view, rank.value_or(0));
+  if (!same_members) members_since = view.epoch;
   if (!member) context.view.members.clear();
   ranks.clear();
   for (Rank each = 0; each < context.view.size(); ++each)
     ranks.emplace(context.view.members[each], each);
   fenced = frozen = false;
-  tally.stale_frames += early.drop_before(view.epoch);
+  tally.stale_frames += early.drop_before(context.pair_epoch);
   context.actions.emplace_back(Installed{view.epoch, member});
   for (auto& [id, each] : channels) advance(each);
   for (const Channel each : followed) emit_begun(each);

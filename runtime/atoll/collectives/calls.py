@@ -53,7 +53,7 @@ class CollectiveCalls(ABC):
     `send`, `recv` and `exchange` are best effort and are not ordered within their channel. A
     partner is a rank in the current view or a peer id. The tag distinguishes ops between the same
     two members, and can be reused once the op has finished on both. Waiting raises PeerLost if the
-    partner is gone or the view has changed, DeadlineExceeded if the partner is late, and
+    members have changed or a link is lost, DeadlineExceeded if the partner is late, and
     MismatchError if sizes or dtypes differ. After a failure it is unknown whether the partner's
     side succeeded.
     """

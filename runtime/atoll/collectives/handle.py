@@ -12,7 +12,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from atoll import errors
@@ -241,3 +241,12 @@ class Handle(Generic[R_co]):
         fault = self._expiry or self._registry.fault_of(outcome, self._description, self._bound_to)
         assert fault is not None
         raise fault
+
+
+def abort_and_wait(handles: Sequence[Handle[Any]]) -> None:
+    """Ends ops, and waits until their buffers are free."""
+    for handle in handles:
+        handle.abort()
+    for handle in handles:
+        with contextlib.suppress(errors.AtollError):
+            handle.wait()

@@ -1,8 +1,8 @@
 """Executes the requests of a member's programs (`requests.py`) over a real session.
 
 A change of view cancels the outstanding requests and throws `Interrupted` into the program. Sends
-and receives end with the view in which they began, so nothing stays blocked. A gather either
-commits on all survivors or fails on all of them.
+and receives of the old view fail or are aborted, so nothing stays blocked. A gather either commits
+on all survivors or fails on all of them.
 
 Thread: the user's.
 """
@@ -18,12 +18,14 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
+from weakref import WeakSet
 
 import torch
 
 from atoll import errors
 from atoll.accelerator.threads import DeviceThread
 from atoll.activity import Patience
+from atoll.collectives.handle import Handle, abort_and_wait
 from atoll.elastic.device import HOST
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
 from atoll.elastic.gateway import GATEWAY, WORKERS_JOB, WORKERS_LOST
@@ -45,7 +47,6 @@ from atoll.elastic.requests import (
 )
 
 if TYPE_CHECKING:
-    from atoll.collectives.handle import Handle
     from atoll.elastic.outer import InterIslandMethod
     from atoll.session import Session
 
@@ -116,6 +117,7 @@ class SessionDriver:
         self._sends: list[PendingSend] = []
         self._arrived: queue.SimpleQueue[Key] = queue.SimpleQueue()
         self._handles: dict[Key, Handle[torch.Tensor] | Future[None]] = {}
+        self._posted: WeakSet[Handle[torch.Tensor]] = WeakSet()  # includes those of `transfer`
         self.gateway: Worker = ""
         """The island's gateway, if it has one (`atoll.elastic.gateway`)."""
         session._refuse_idle_workers()
@@ -203,14 +205,20 @@ class SessionDriver:
     ) -> Callable[[torch.Tensor, int], Handle[torch.Tensor]]:
         """Returns a function that starts the nth message of a key in the current view."""
         epoch, migrates = self._epoch, key[0] == "state"
-        return lambda tensor, number: op(
-            tensor,
-            bytes.fromhex(peer),
-            tag=_tag((epoch, number, *key)),
-            channel=MIGRATION_CHANNEL if migrates else CHANNEL,
-            priority=-migrates,
-            timeout_s=self._timeout_s,
-        )
+
+        def post(tensor: torch.Tensor, number: int) -> Handle[torch.Tensor]:
+            handle = op(
+                tensor,
+                bytes.fromhex(peer),
+                tag=_tag((epoch, number, *key)),
+                channel=MIGRATION_CHANNEL if migrates else CHANNEL,
+                priority=-migrates,
+                timeout_s=self._timeout_s,
+            )
+            self._posted.add(handle)
+            return handle
+
+        return post
 
     @property
     def sent_bytes(self) -> Counter[tuple[str, Worker]]:
@@ -305,7 +313,7 @@ class SessionDriver:
             handle = self._handles.pop(key)
             try:
                 handle.result(0)
-            except errors.PeerLost as error:
+            except (errors.PeerLost, errors.OpAborted) as error:
                 raise self._await_next_view() from error
             return key
         raise errors.DeadlineExceeded(
@@ -373,6 +381,8 @@ class SessionDriver:
         self._arrived = queue.SimpleQueue()
         if self.transfer is not None:
             self.transfer.reset(self._members)
+        # A view that only brings link figures ends no transfer.
+        abort_and_wait([handle for handle in self._posted if not handle.done()])
         if self._session.settings.job == WORKERS_JOB:
             self.gateway = next((m.id.hex() for m in view.members if m.island == GATEWAY), "")
             self._session.check_alive()

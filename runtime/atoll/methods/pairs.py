@@ -339,7 +339,7 @@ class PairSwap:
         """Waits for one transfer, and raises its error if it fails.
 
         Raises DeadlineExceeded at the deadline, and also after a view change, because the partner
-        may have moved on to the new view. Transfers started before the change fail by themselves.
+        may have moved on to the new view.
         """
         while True:
             remaining_s = deadline - self.session.collectives.activity.link_clock()

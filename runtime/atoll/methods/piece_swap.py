@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Literal
 
 from atoll import errors
 from atoll.accelerator.host_memory import pinned
+from atoll.collectives.handle import abort_and_wait
 from atoll.rounds.vectors import encoded
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ class PieceSwap:
         try:
             self._wait(transfers, op_number, deadline_s, is_overdue)
         finally:
-            _abort([one.handle for one in transfers if one.handle is not None])
+            abort_and_wait([one.handle for one in transfers if one.handle is not None])
         receipts = [one for one in transfers if one.kind == "recv" and one.has_arrived]
         return [[one.data for one in receipts if one.piece == at] for at in range(len(order))]
 
@@ -173,12 +174,3 @@ class PieceSwap:
             return False
         one.has_arrived = True
         return False
-
-
-def _abort(handles: Sequence[Handle[Tensor]]) -> None:
-    """Ends transfers, and waits until their buffers are free."""
-    for handle in handles:
-        handle.abort()
-    for handle in handles:
-        with contextlib.suppress(errors.AtollError):
-            handle.wait()

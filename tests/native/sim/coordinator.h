@@ -12,6 +12,7 @@
 #include <set>
 #include <utility>
 #include <variant>
+#include <utility>
 #include <vector>
 
 #include "atoll/collective/core.h"
@@ -122,7 +123,9 @@ class Coordinator {
     for (std::size_t peer : base_.members) {
       if (leavers_.contains(peer)) leaving.push_back(peer);
     }
-    if (joiners_.empty() && leaving.empty()) return;
+    // Some drains are followed by one that keeps the members, as after a measurement of the links.
+    const bool measured = std::exchange(drained_, false) && epoch_ % 2 == 1;
+    if (joiners_.empty() && leaving.empty() && !measured) return;
     send_fences(base_.members, Change::drain);
   }
   void send_fences(const Peers& peers, Change kind) {
@@ -239,6 +242,7 @@ class Coordinator {
     }
     fence_.reset();
     target_ = proposal;
+    drained_ = kind == Change::drain;
     for (std::size_t peer : recipients) ports_.send(peer, InstallOrder{view, first_ops, kind});
   }
 
@@ -251,6 +255,7 @@ class Coordinator {
   std::set<std::size_t> lost_;
   std::set<std::size_t> departed_;
   Epoch epoch_ = 0;
+  bool drained_ = false;
   std::uint64_t attempt_ = 0;
 };
 

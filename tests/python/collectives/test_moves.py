@@ -122,6 +122,16 @@ def test_send_and_recv(islands, name):
         assert is_identical(received.result(30), source)
 
 
+def test_a_send_outlasts_the_view_that_brings_link_figures(form):
+    a, b = form(2).sessions
+    sent = a.send(torch.arange(9), 1)
+    for session in (a, b):
+        session.wait_for_next_view(1, 60)
+    received = b.recv(torch.zeros(9, dtype=torch.int64), 0)
+    sent.wait(30)
+    assert torch.equal(received.result(30), torch.arange(9))
+
+
 def test_two_members_can_send_to_each_other_concurrently(islands):
     a, _, c = islands.sessions
     first, second = torch.full((9,), 1.0), torch.full((9,), 2.0)

@@ -2,6 +2,7 @@
 // members, one block is sent in chunks from one's input to the other's output. Chunk offsets are
 // relative to the block.
 
+#include <algorithm>
 #include <vector>
 
 #include "atoll/collective/plans/grid.h"
@@ -18,12 +19,13 @@ struct Block {
 class Moves final : public PlanRun {
  public:
   // `outgoing` holds each rank's block in `in`, and `incoming` each rank's block in `out`.
+  // An incoming chunk consists of whole units, except at the end of its block.
   Moves(const PlanSetup& setup, const std::vector<Block>& outgoing,
-        const std::vector<Block>& incoming)
-      : setup_(setup), outgoing_(outgoing) {
+        const std::vector<Block>& incoming, std::uint32_t unit_bytes)
+      : setup_(setup), unit_bytes_(unit_bytes), outgoing_(outgoing) {
     incoming_.reserve(incoming.size());
     for (Rank rank = 0; rank < incoming.size(); ++rank) {
-      incoming_.emplace_back(incoming[rank], setup.chunk_bytes);
+      incoming_.emplace_back(incoming[rank], unit_bytes);
       if (rank != setup.self) remaining_ += incoming_.back().received.size();
     }
   }
@@ -54,19 +56,18 @@ class Moves final : public PlanRun {
   }
 
   std::span<std::byte> place(const ChunkId& chunk) override {
-    const std::optional<std::size_t> number = locate(chunk);
-    if (!number) return {};
+    if (locate(chunk).empty()) return {};
     return setup_.out.subspan(incoming_[chunk.from].block.offset + chunk.offset, chunk.length);
   }
 
   bool deliver(const ChunkId& chunk, std::span<const std::byte> payload, Outbox&) override {
-    const std::optional<std::size_t> number = locate(chunk);
-    if (!number) return false;
+    const std::span<std::uint8_t> units = locate(chunk);
+    if (units.empty()) return false;
     Incoming& from = incoming_[chunk.from];
     copy_unless_in_place(setup_.out.subspan(from.block.offset + chunk.offset, chunk.length),
                          payload);
-    from.received[*number] = 1;
-    --remaining_;
+    std::ranges::fill(units, std::uint8_t{1});
+    remaining_ -= units.size();
     return true;
   }
 
@@ -74,24 +75,26 @@ class Moves final : public PlanRun {
 
  private:
   struct Incoming {
-    Incoming(const Block& target, std::uint32_t chunk_bytes)
-        : block(target), grid({0, target.length}, 1, chunk_bytes), received(grid.chunks(0), 0) {}
+    Incoming(const Block& target, std::uint32_t unit_bytes)
+        : block(target), received((target.length + unit_bytes - 1) / unit_bytes, 0) {}
     Block block;
-    Grid grid;
-    std::vector<std::uint8_t> received;
+    std::vector<std::uint8_t> received;  // by unit
   };
-  // Returns the chunk's number if the chunk is expected now.
-  [[nodiscard]] std::optional<std::size_t> locate(const ChunkId& chunk) const {
-    if (chunk.phase != 0 || chunk.from >= incoming_.size() || chunk.from == setup_.self) {
-      return std::nullopt;
-    }
-    const Incoming& from = incoming_[chunk.from];
-    const std::optional<std::size_t> number = from.grid.find(0, chunk);
-    if (!number || from.received[*number] != 0) return std::nullopt;
-    return number;
+  // Returns the chunk's part of `received`, or nothing if the chunk is not expected now.
+  [[nodiscard]] std::span<std::uint8_t> locate(const ChunkId& chunk) {
+    if (chunk.phase != 0 || chunk.from >= incoming_.size() || chunk.from == setup_.self) return {};
+    Incoming& from = incoming_[chunk.from];
+    if (chunk.offset >= from.block.length || chunk.offset % unit_bytes_ != 0) return {};
+    const std::uint64_t rest = from.block.length - chunk.offset;
+    if (chunk.length > rest || (chunk.length < rest && chunk.length % unit_bytes_ != 0)) return {};
+    const std::span<std::uint8_t> units =
+        std::span(from.received)
+            .subspan(chunk.offset / unit_bytes_, (chunk.length + unit_bytes_ - 1) / unit_bytes_);
+    return std::ranges::count(units, 1) == 0 ? units : std::span<std::uint8_t>();
   }
 
   PlanSetup setup_;
+  std::uint32_t unit_bytes_;
   std::vector<Block> outgoing_;
   std::vector<Incoming> incoming_;
   std::size_t remaining_ = 0;
@@ -103,6 +106,11 @@ std::vector<Block> empty_blocks(const PlanSetup& setup) {
 
 }  // namespace
 
+std::uint32_t pair_unit_bytes(std::uint32_t chunk_bytes) {
+  // Other sizes come from the options, which are equal on all members.
+  return chunk_bytes % kPairUnitBytes == 0 ? kPairUnitBytes : chunk_bytes;
+}
+
 std::unique_ptr<PlanRun> make_all_gather(const PlanSetup& setup) {
   const std::vector<Block> outgoing(setup.members, Block{0, setup.in.size()});
   std::vector<Block> incoming;
@@ -111,32 +119,34 @@ std::unique_ptr<PlanRun> make_all_gather(const PlanSetup& setup) {
     incoming.push_back({start, count * dtype_bytes(setup.dtype)});
     start += incoming.back().length;
   }
-  return std::make_unique<Moves>(setup, outgoing, incoming);
+  return std::make_unique<Moves>(setup, outgoing, incoming, setup.chunk_bytes);
 }
 
 std::unique_ptr<PlanRun> make_all_to_all(const PlanSetup& setup) {
   std::vector<Block> blocks;
   const std::uint64_t length = setup.in.size() / setup.members;
   for (Rank rank = 0; rank < setup.members; ++rank) blocks.push_back({rank * length, length});
-  return std::make_unique<Moves>(setup, blocks, blocks);
+  return std::make_unique<Moves>(setup, blocks, blocks, setup.chunk_bytes);
 }
 
 std::unique_ptr<PlanRun> make_exchange(const PlanSetup& setup) {
   std::vector<Block> blocks = empty_blocks(setup);
   blocks[setup.other] = {0, setup.in.size()};
-  return std::make_unique<Moves>(setup, blocks, blocks);
+  return std::make_unique<Moves>(setup, blocks, blocks, pair_unit_bytes(setup.chunk_bytes));
 }
 
 std::unique_ptr<PlanRun> make_send(const PlanSetup& setup) {
   std::vector<Block> outgoing = empty_blocks(setup);
   outgoing[setup.other] = {0, setup.in.size()};
-  return std::make_unique<Moves>(setup, outgoing, empty_blocks(setup));
+  return std::make_unique<Moves>(setup, outgoing, empty_blocks(setup),
+                                 pair_unit_bytes(setup.chunk_bytes));
 }
 
 std::unique_ptr<PlanRun> make_recv(const PlanSetup& setup) {
   std::vector<Block> incoming = empty_blocks(setup);
   incoming[setup.other] = {0, setup.out.size()};
-  return std::make_unique<Moves>(setup, empty_blocks(setup), incoming);
+  return std::make_unique<Moves>(setup, empty_blocks(setup), incoming,
+                                 pair_unit_bytes(setup.chunk_bytes));
 }
 
 }  // namespace atoll_core

@@ -167,6 +167,11 @@ struct PlanSetup {
 // Copies block j of rank i's `in` to block i of rank j's `out`.
 [[nodiscard]] std::unique_ptr<PlanRun> make_all_to_all(const PlanSetup& setup);
 
+// Partners may plan a pair op with different link figures, and so choose different chunk sizes.
+// They agree only on a unit, and each accepts chunks of any number of units.
+inline constexpr std::uint32_t kPairUnitBytes = 16u << 10;
+[[nodiscard]] std::uint32_t pair_unit_bytes(std::uint32_t chunk_bytes);
+
 // Copies each partner's `in` to the other's `out`.
 [[nodiscard]] std::unique_ptr<PlanRun> make_exchange(const PlanSetup& setup);
 [[nodiscard]] std::unique_ptr<PlanRun> make_send(const PlanSetup& setup);
