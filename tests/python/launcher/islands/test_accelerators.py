@@ -47,7 +47,8 @@ int nvmlDeviceGetUUID(long device, char* uuid, unsigned size) {
 PRINT = """
 import os, signal, sys
 names = ("ATOLL_ISLAND", "LOCAL_RANK", "ATOLL_RESTART", "CUDA_VISIBLE_DEVICES")
-print("sees", *(os.environ.get(name, "-") for name in names), flush=True)
+# An unbuffered print writes word by word, and the launcher may kill this process in between.
+os.write(1, f"sees {' '.join(os.environ.get(name, '-') for name in names)}\\n".encode())
 if os.environ["ATOLL_RESTART"] in sys.argv[1:]:
     os.kill(os.getpid(), signal.SIGKILL)
 if "wait" in sys.argv:
