@@ -51,10 +51,23 @@ def take_news(state: State, news: CourseNews) -> None:
     known = job.news if job.news_epoch == state.views.state_epoch else None
     if known is not None and news.round < known.round:
         return
-    job.news, job.news_epoch = news, state.views.state_epoch
     for order in news.log:
-        if order.round > news.round if known is None else order not in known.log:
+        if (known is not None or order.round > news.round) and _is_news(state, order):
             state.publish("steered", str(order), round=order.round)
+    job.news, job.news_epoch = news, state.views.state_epoch
+    job.obeyed = max(job.obeyed, news.obeyed)
+
+
+def _is_news(state: State, order: Order) -> bool:
+    """Returns whether an entry of a member's log has yet to be published.
+
+    A job that goes back to a checkpoint applies all later orders again, at new rounds. Only
+    settings and a pause that still lasts take effect once more. `steer` publishes a rollback.
+    """
+    job = state.job
+    if order.kind == "rollback" or (job.news is not None and order in job.news.log):
+        return False
+    return order.kind == "set" or order.number > job.obeyed or order.number == job.orders.pause
 
 
 def kill(state: State, event: KillRequested) -> None:

@@ -136,6 +136,8 @@ class JobPhase:
     news: CourseNews | None = None
     """The newest that a member has sent, while the state of `news_epoch` lasts."""
     news_epoch: int = 0
+    obeyed: int = 0
+    """The highest number of an order that members have applied, also in an earlier state."""
 
 
 @dataclass(slots=True)

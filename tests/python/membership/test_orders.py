@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
 from bench import HERE, Bench, PeerBench, peer_id
 
 from atoll import errors
@@ -47,6 +50,31 @@ def test_a_change_is_published_once_although_members_lag():
     for name, news in zip("aabb", (before, after) * 2, strict=True):
         bench.send(name, news)
     assert bench.kinds().count("steered") == 1
+
+
+@pytest.mark.parametrize("last", ["checkpoint", "pause"])
+def test_a_rollback_publishes_only_the_orders_that_take_effect_again(last):
+    bench = Bench().form("a")
+    for kind in ("checkpoint", "pause", "resume", "set", last):
+        bench.drive(Order(kind=kind, author="ann"))
+    log = [replace(order, round=4 + order.number) for order in bench.last("a").orders]
+    bench.send("a", CourseNews(settings={}, round=3))
+    bench.send("a", CourseNews(settings={}, round=8, log=tuple(log), obeyed=5))
+    assert bench.kinds().count("steered") == 5
+    bench.events.clear()
+
+    bench.drive(Order(kind="rollback", values={"to": 4}, author="ann"))
+    bench.join("b", "")
+    bench.wait(0.3, beating="b")
+    bench.all_installed("b", bench.machine.view.epoch)
+    bench.send("b", CourseNews(settings={}, round=4, log=(log[0],), obeyed=1))
+    again = [replace(order, round=6) for order in bench.received("b", Orders)[-1].orders[1:]]
+    bench.send("b", CourseNews(settings={}, round=5, log=(log[0], *again), obeyed=6))
+    assert [event.message for event in bench.events if event.kind == "steered"] == [
+        "rollback to=4, by ann",
+        "set from round 6, by ann",
+        *["pause before round 6, by ann"] * (last == "pause"),
+    ]
 
 
 def test_a_drain_order_notifies_the_island_without_changing_the_view():
