@@ -1,6 +1,7 @@
 """Operators' orders and assignments take effect at one round on all islands."""
 
 import json
+import threading
 
 import pytest
 import test_course
@@ -72,8 +73,9 @@ def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
     assert joiner.course.log[0].round == paused_at + 1
 
 
+@pytest.mark.parametrize("sees_result", [True, False])
 @pytest.mark.parametrize("name", ["quorum", "streaming, quorum"])
-def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name):
+def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name, sees_result):
     def on_step(job, island, round_, step):
         pause_soon(job, island, round_, step)
         a, b = job.islands
@@ -81,10 +83,41 @@ def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name):
             until(lambda: len(b.sums) > STEPS, "b's second round")
         if island is b and len(b.sums) == STEPS + 1:
             until_paused(a)
+            if not sees_result:
+                with b.method.rounds.schedule.paused():
+                    b.method.rounds.in_flight[-1].flight.done = lambda: False
 
     with Job(METHODS[name], rounds=6, founders=2, on_step=on_step) as job:
         until_paused(*job.islands)
         assert {island.method.round for island in job.islands} == {2}
+        assert len({island.method.rounds.launched for island in job.islands}) == 1
+        order(job, "resume")
+        job.wait()
+    assert not job.unequal()
+
+
+def test_a_late_joiner_that_halts_for_a_checkpoint_respects_the_next_pause(tmp_path):
+    def make(session, *arguments):
+        outer = METHODS["quorum"](session, *arguments)
+        if session.island == "b":
+            has_joined.set()
+            until_paused(job.islands[0])
+        return outer
+
+    def on_step(job, island, round_, step):
+        if (island.name, step) == ("a", 1) and round_ < 2:
+            until(lambda: job._coordinator.ask(lambda server: server.machine.course[1]), "news")
+            order(job, ("checkpoint", "pause")[round_])
+            until(lambda: island.session.orders.last > round_, "the order")
+        elif (island.name, round_, step) == ("a", 2, 1):
+            job.start()
+            until(has_joined.is_set, "the joiner")
+
+    has_joined, settings = threading.Event(), {"checkpoint_url": str(tmp_path)}
+    with Job(make, rounds=6, founders=1, on_step=on_step, settings=settings) as job:
+        until(has_joined.is_set, "the joiner")
+        until_paused(*job.islands)
+        assert [island.method.rounds.launched for island in job.islands] == [3, 3]
         order(job, "resume")
         job.wait()
     assert not job.unequal()
