@@ -1,14 +1,15 @@
 """A job resumes from its checkpoint with what its script has changed."""
 
 import math
-import time
+import shutil
 
 import pytest
 import torch
-from churn import PATIENCE_S, Job, Model, Numbers, method, run_job
+from churn import Job, Model, Numbers, method, run_job
 
 import atoll
 from atoll.errors import MismatchError
+from launched import until
 
 pytestmark = pytest.mark.processes
 
@@ -72,23 +73,34 @@ def test_an_island_that_is_late_for_a_checkpoint_adds_its_optimizer(tmp_path):
     def is_stored():
         return any(tmp_path.glob("own-b-*/round-0000000004-*"))
 
-    def wait(happened):
-        deadline_s = time.monotonic() + PATIENCE_S / 4
-        while not happened():
-            assert time.monotonic() < deadline_s
-            time.sleep(0.01)
-
     def on_step(job, island, round_, step):
         if island.name == "b" and round_ >= 3 and island.method.round < 4:
-            wait(lambda: 4 in island.rounds)
+            until(lambda: 4 in island.rounds, "round 4")
             with island.method.rounds.schedule.paused():  # until that round is over
                 pass
-        elif island.name == "a" and round_ == 5:  # b absorbs round 4 when the fifth is overdue.
-            wait(is_stored)
+        elif island.name == "a" and island.method.rounds.launched == 5:
+            # b absorbs round 4 when the fifth exchange is overdue.
+            until(is_stored, "b's part of the checkpoint")
 
     settings = {"checkpoint_url": str(tmp_path), "checkpoint_every": 4}
     run_job(method("DiLoCo", quorum=1), rounds=7, founders=2, on_step=on_step, settings=settings)
     assert is_stored()
+
+
+@pytest.mark.parametrize(
+    ("keep", "text"),
+    [(2, "it goes on with the moments of round 2"), (1, "its moments start fresh")],
+)
+def test_an_island_that_missed_the_last_checkpoint_takes_a_kept_one(keep, text, tmp_path, caplog):
+    settings = {"checkpoint_url": str(tmp_path), "checkpoint_keep": keep}
+    for rounds in (2, 4):
+        run_job(method("DiLoCo"), rounds=rounds, founders=2, settings=settings)
+    (missed,) = tmp_path.glob("own-b-*/round-0000000004-*")
+    shutil.rmtree(missed)
+    run_job(method("DiLoCo", quorum=1), rounds=6, founders=2, settings=settings)
+    assert [line for line in caplog.messages if "this island's optimizer" in line] == [
+        f"round 4 was stored without this island's optimizer, so {text}"
+    ]
 
 
 def train(
