@@ -11,7 +11,8 @@ from itertools import accumulate
 from pathlib import Path
 
 import pytest
-from pretrain import METHODS, warm_up_and_cosine
+import torch
+from pretrain import METHODS, arguments, choose_method, warm_up_and_cosine
 from pretrain_night import night
 from tokens import load
 
@@ -67,12 +68,16 @@ def test_standalone_training_learns_and_is_reproducible(options):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_every_method_ends_with_a_validation_loss(options, method):
+def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, method, tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     words = [SCRIPT, *options, "--steps=15", "--eval-every=2", "--held-out=5"]
+    words.append(f"--checkpoints={tmp_path / 'saved'}")
     run = forked.run([*words, "--method", method], env=env, timeout=100)
     assert run.returncode == 0, run.stderr
     assert [match[1] for match in REPORT.finditer(run.stdout)] == ["2", "3"]
+    host = torch.device("cpu")
+    resumed = choose_method(arguments([]), host, str(tmp_path / "saved"))
+    assert resumed == choose_method(arguments([f"--method={method}"]), host, None)
 
 
 @pytest.mark.slow
