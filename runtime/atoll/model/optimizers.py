@@ -52,9 +52,18 @@ def is_plain(inner: torch.optim.Optimizer) -> bool:
 
 def is_normalized(inner: torch.optim.Optimizer) -> bool:
     """Returns whether the optimizer is known to take steps whose length the rate alone decides."""
+    pattern = r"^(?!DAdapt).*(Adam|Muon|Lion|LAMB)(?!.*ScheduleFree)"
+    return re.search(pattern, _innermost_name(inner)) is not None
+
+
+def averages_squares(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether a group's second beta is known to be the decay of its squared gradients."""
+    return is_normalized(inner) and "Lion" not in _innermost_name(inner)
+
+
+def _innermost_name(inner: torch.optim.Optimizer) -> str:
     first = getattr(unwrapped(inner), "optimizers", [inner])[0]  # as in torchtitan
-    name = name_of(getattr(unwrapped(first), "optim", first))
-    return re.search(r"^(?!DAdapt).*(Adam|Muon|Lion|LAMB)(?!.*ScheduleFree)", name) is not None
+    return name_of(getattr(unwrapped(first), "optim", first))
 
 
 def require_whole_state(inner: torch.optim.Optimizer, owner: str) -> None:

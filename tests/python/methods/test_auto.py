@@ -81,11 +81,25 @@ def test_the_inner_rate_rises_only_where_averaging_shortens_the_step():
     assert gains == [1.6, 2, 1, 1, 1]
 
 
-@pytest.mark.parametrize("gain", [None, 2])
-def test_alone_it_trains_like_a_plain_loop(gain):
-    plain = copy.deepcopy(model := Model())
-    inner = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=1)
-    twin = torch.optim.AdamW(plain.parameters(), 0.01 * (gain or 1), weight_decay=1 / (gain or 1))
+class Lion(torch.optim.AdamW):
+    """Has the name of an optimizer whose second beta belongs to its momentum."""
+
+
+@pytest.mark.parametrize(
+    ("kind", "gain", "beta2", "used"),
+    [
+        (torch.optim.AdamW, None, 0.9, 0.9),
+        (torch.optim.AdamW, 0.5, 0.9, 0.9),
+        (torch.optim.AdamW, 2, 0.8, 0.95),
+        (torch.optim.AdamW, 4, 0.95, 0.99),
+        (torch.optim.AdamW, 2, 0.999, 0.999),
+        (Lion, 2, 0.8, 0.8),
+    ],
+)
+def test_alone_it_trains_like_a_plain_loop(kind, gain, beta2, used):
+    plain, factor = copy.deepcopy(model := Model()), gain or 1
+    inner = kind(model.parameters(), 0.01, (0.9, beta2), weight_decay=1)
+    twin = kind(plain.parameters(), 0.01 * factor, (0.9, used), weight_decay=1 / factor)
     with atoll.join({"metrics_port": -1}) as session:
         outer = atoll.Auto(session, model, inner, inner_gain=gain)
         for _ in session.batches(range(999), batch_size=1, steps=45):
@@ -95,7 +109,7 @@ def test_alone_it_trains_like_a_plain_loop(gain):
                 optimizer.step()
             outer.step()
     torch.testing.assert_close(outer.named_outer_parameters(), dict(plain.named_parameters()))
-    assert inner.param_groups[0]["lr"] == 0.01
+    assert (inner.param_groups[0]["lr"], inner.param_groups[0]["betas"]) == (0.01, (0.9, beta2))
 
 
 @pytest.mark.processes

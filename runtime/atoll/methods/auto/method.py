@@ -88,8 +88,8 @@ class Auto(Method):
                 A value up to 1 is a part of what data parallelism would send in bf16.
             steps: The run's length, if the loop does not use `Session.batches`.
             codec: "fp32" turns compression off.
-            inner_gain: A factor on the inner learning rate, but not on its weight decay. 1 leaves
-                the inner optimizer alone.
+            inner_gain: A factor on the inner learning rate, but not on its weight decay. Adam's
+                beta2 rises with it, to 0.99 at most. 1 leaves the inner optimizer alone.
             replay: An earlier run's log folder, whose decisions this run repeats.
             outer_device: Defaults to the model's accelerator (docs/memory.md).
         """
