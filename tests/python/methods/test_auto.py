@@ -122,6 +122,22 @@ def test_islands_stay_equal_through_a_death_and_a_join(options):
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize(("options", "steps"), [({}, 10), ({"delay_steps": 5}, 0.8 * 5)])
+def test_a_quorum_gives_late_islands_a_third_of_a_round(options, steps):
+    model = torch.nn.Linear(2, 2)
+    with atoll.join() as session:
+        inner = torch.optim.AdamW(model.parameters())
+        outer = atoll.Auto(session, model, inner, quorum=1, sync_every=30, **options)
+        model(torch.ones(2)).sum().backward()
+        for _ in range(2):
+            inner.step()
+            outer.step()
+        island = copy.deepcopy(outer.rounds.schedule._attendance)
+    island.record_begun(island.op, b"other", 1.0, epoch=1, members=2, now_s=100.0)
+    assert island.late_s(own_step_s=1.0) == pytest.approx(100 + steps)
+
+
+@pytest.mark.processes
 def test_a_record_repeats_a_run_to_the_bit(tmp_path):
     def run(folder, **options):
         more = {"limits": {"steps": 90}, "settings": {"log_dir": tmp_path / folder}}

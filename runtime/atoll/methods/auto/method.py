@@ -43,6 +43,10 @@ if TYPE_CHECKING:
 _NOMINAL_STEPS = 100
 """A stream's readers are kept supplied for rounds of this length."""
 _ROUNDS_BETWEEN_LINES = 8
+_LEAST_GRACE = 1 / 3
+"""With a quorum, an exchange waits this part of a round for late islands, while the others train.
+Islands that miss each other's exchanges have their Deltas added instead of averaged, which
+overshoots, and costs far more than a result that is this late."""
 
 
 class Auto(Method):
@@ -110,7 +114,10 @@ class Auto(Method):
         )
         schedule: Schedule = Overlapped(_NOMINAL_STEPS, delay_steps=0, merge=KeepWork())
         if quorum is not None:
-            schedule = QuorumRounds(_NOMINAL_STEPS, quorum, delay_steps=delay_steps)
+            grace = _LEAST_GRACE if delay_steps is None else 0.0
+            schedule = QuorumRounds(
+                _NOMINAL_STEPS, quorum, delay_steps=delay_steps, least_grace=grace
+            )
         step, exchange = Nesterov(1.0, 0.0), _CoarseFeedback(codec or recipe.COARSE)
         step.identity, exchange.identity = {}, {}
         record = json.dumps(policy.replayed, sort_keys=True).encode()

@@ -88,10 +88,18 @@ class Attendance:
     Thread: any, one at a time.
     """
 
-    def __init__(self, rules: Quorum, *, delay_steps: int, steps_between: float, op: int) -> None:
+    def __init__(
+        self,
+        rules: Quorum,
+        *,
+        delay_steps: int,
+        steps_between: float,
+        op: int,
+        least_grace: float = 0.0,
+    ) -> None:
         """Starts at op number `op`. `delay_steps` is tau, and `steps_between` is the number of
-        inner steps between exchanges."""
-        self._rules = rules
+        inner steps between exchanges. The grace period lasts at least `least_grace` of those."""
+        self._rules, self._least_grace = rules, least_grace
         self._delay_steps = delay_steps
         self.steps_between = steps_between
         self.op = op
@@ -147,13 +155,14 @@ class Attendance:
         return self._opened[-1] + statistics.median_high(self._gaps_s) if self.step_s else 0.0
 
     def _grace_s(self, step_s: float, to_quorum_s: float) -> float:
-        return grace_s(
+        slack_s = grace_s(
             self._rules.gamma,
             delay_steps=self._delay_steps,
             step_s=step_s,
             to_quorum_s=to_quorum_s,
             exchange_s=min(self._durations_s, default=0.0),
         )
+        return max(slack_s, self._least_grace * self.steps_between * step_s)
 
     @property
     def step_s(self) -> float:

@@ -68,11 +68,14 @@ class QuorumRounds(Schedule):
         delay_steps: int | None = None,
         fragments: schedule.Fragments | None = None,
         mixing: float | None = None,
+        least_grace: float = 0.0,
     ) -> None:
-        """`delay_steps` is tau of the grace period (default 2). See `KeepWork` for `mixing`."""
+        """`delay_steps` is tau of the grace period (default 2), which lasts at least `least_grace`
+        of the time between two ops. See `KeepWork` for `mixing`."""
         super().__init__(period, fragments=fragments, merge=KeepWork(mixing))
         self.delay_steps = min(2, period - 1) if delay_steps is None else delay_steps
         self._rules = Quorum(least=rules) if isinstance(rules, int) else rules
+        self._least_grace = least_grace
         self._lock = threading.Lock()  # guards the engine and the fields below
         self._round_of_share = 0  # the round in which the current data share was assigned
         self._steps = 0  # as of the user's last turn, which is the same in all processes
@@ -100,6 +103,7 @@ class QuorumRounds(Schedule):
             delay_steps=self.delay_steps,
             steps_between=self.period / self.rounds.fragments,
             op=self.rounds.op_number,
+            least_grace=self._least_grace,
         )
         self.rounds.follow(self._on_begun)
         # In a new job, each island must open its data before the first exchange, so the watcher
