@@ -172,7 +172,8 @@ def on_installed(state: State, peer: Peer, epoch: int) -> None:
         detail = explain_forced_leave(state.islands[peer.info.island])
         state.depart(peer, Departure.SHARD_LOST, detail, expel=True)
     else:
-        state.depart(peer, peer.leaving, peer.left("it left in good order"))
+        how = "after an error" if peer.leaving is Departure.CRASHED else "in good order"
+        state.depart(peer, peer.leaving, peer.left(f"it left {how}"))
 
 
 def on_leave(state: State, peer: Peer) -> None:

@@ -111,6 +111,15 @@ def test_a_kill_expels_immediately_and_the_status_shows_the_reason():
     assert (end.reason, end.message) == (Departure.KILLED, "an operator has put it out")
 
 
+def test_an_island_that_says_it_has_failed_is_not_in_good_order():
+    bench = Bench().form("abc")
+    bench.send("b", Leave(reason=Departure.CRASHED))
+    bench.wait(0.2, beating="abc")
+    bench.all_fenced("abc", 1)
+    bench.all_installed("abc", 2)
+    assert bench.status().departed["b"].message == "it left after an error"
+
+
 def test_the_status_keeps_the_reason_for_a_drain():
     bench = Bench().form("abc")
     bench.drive(DrainRequested(island="b", message="its disk is full"))
