@@ -1,13 +1,14 @@
 """Records in checkpoints what an export needs beside the trained tensors.
 
 The record is a group of byte tensors: `FACTS` in every part, and the files of the model's folder
-in the first. A restore does not read it.
+in the first. A restore does not read it, so the configuration's numbers are among the values too.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -31,6 +32,7 @@ FACTS = ".facts.json"
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"
 _ATTRIBUTE = "_atoll_export_files"
+_NUMBERS = "config"
 
 
 def export_with(model: torch.nn.Module, *companions: Any) -> None:
@@ -94,6 +96,28 @@ class Description:
                 tensors[name] = self._tensor_of(data)
         return {DESCRIPTION: tensors} if tensors else {}
 
+    def values(self) -> dict[str, Any]:
+        """Returns what a snapshot adds to its values for `compare`. Thread: any."""
+        config = self.groups().get(DESCRIPTION, {}).get(CONFIG)
+        numbers = {} if config is None else _numbers_in(config.numpy().tobytes())
+        return {_NUMBERS: numbers} if numbers else {}
+
+    def compare(self, values: Mapping[str, Any]) -> None:
+        """Warns if a checkpoint was trained with another configuration. Its tensors may fit all the
+        same, as with another number of heads."""
+        stored, own = values.get(_NUMBERS, {}), self.values().get(_NUMBERS, {})
+        changes = [
+            f"{name} is {own[name]} (was {stored[name]})"
+            for name in own
+            if stored.get(name, own[name]) != own[name]
+        ]
+        if changes:
+            logger.warning(
+                "the checkpoint's weights were trained with another %s: %s. Unless you mean that, "
+                "stop now, and resume with the former values",
+                *(CONFIG, ", ".join(changes)),
+            )
+
     def _describe_pretrained(self, prefix: str, outer: Any) -> None:
         model = outer.get_base_model() if _is_a(outer, "PeftModel") else outer
         if not _is_a(model, "PreTrainedModel"):
@@ -123,6 +147,14 @@ class Description:
         }
         if base in ("", "None"):  # The model was made from a configuration or a state dictionary.
             del self._facts["base"]
+
+
+def _numbers_in(config: bytes) -> dict[str, float]:
+    try:
+        items = json.loads(config).items()
+    except (ValueError, AttributeError):  # `export_with` takes any file.
+        return {}
+    return {name: x for name, x in items if type(x) in (int, float) and math.isfinite(x)}
 
 
 def _files_of(companion: Any) -> dict[str, bytes]:

@@ -133,6 +133,7 @@ class DurableReplicas(SavedState):
                 **state.values,
                 "tensors": [entry for entry in state.values["tensors"] if entry[0] in tensors],
                 "identity": self._identity,
+                **self._description.values(),
             },
             groups=_split_by_group(unpacked(packed.json, copy)) | self._description.groups(),
             lease=lease,
@@ -187,6 +188,7 @@ class DurableReplicas(SavedState):
         """Loads the filled targets into the model, the optimizer and the scheduler."""
         received, self._receiving = self._receiving, {}
         self.load(received, values, self._tensors_named_as(values), "the checkpoint")
+        self._description.compare(values)
         if (ledger := self.shared.ledger).plan is not None:  # The script may change its batches.
             self.shared.ledger = replace(ledger, plan=replace(ledger.plan, is_stored=True))
         self._follow_script(is_known="inner" in values.get("course", {}))

@@ -155,7 +155,7 @@ class SavedOuter(SavedState):
         return Snapshot(
             round=self.round,
             op_number=self.shared.op_number,
-            values=values,
+            values=values | self._description.values(),
             groups=groups | self._description.groups(),
             lease=self._state.lend(host_only=True),
             ready=self._state.write_back(),
@@ -247,6 +247,7 @@ class SavedOuter(SavedState):
         resumed, self.knew_inner = self._resumed(values), "inner" in values.get("course", {})
         for note in resumed.notes if self._session.shard == 0 else ():
             logger.warning("%s", note)
+        self._description.compare(values)
         self.shared.load_position(resumed.values)
         self.shared.adopt_received()
 

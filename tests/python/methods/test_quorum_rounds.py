@@ -13,6 +13,7 @@ from churn import Island, Job, run_job
 
 import atoll
 from atoll.data.journal import audit, read
+from launched import until
 
 pytestmark = pytest.mark.processes
 
@@ -52,6 +53,16 @@ def test_a_slow_island_blocks_no_other_and_its_work_counts(kind, tmp_path):
     assert sum(did for _, did in slow.contributed) >= 3
     assert len(slow.sums) < len(fast.sums) / 2  # they would be equal if the others had waited
     assert audit(read(tmp_path), samples=1 << 16, passes=0).problems == ()
+
+
+def test_an_island_that_is_often_late_warns_once(caplog):
+    def on_step(job, island, round_, step):
+        if island is job.islands[1] and round_ >= 2:
+            until(lambda: job.islands[0].method.round >= 11, "the other island")
+
+    job = run_job(make("MuLoCo"), rounds=12, founders=2, on_step=on_step)
+    assert job.unequal() == []
+    assert caplog.text.count("this island was late for 4 of the last") == 1
 
 
 @every_method

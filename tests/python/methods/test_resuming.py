@@ -180,3 +180,20 @@ def test_a_stream_resumes_with_other_batches_and_overlap(tmp_path):
                 seen += batch.tolist()
                 outer.step()
     assert sorted(seen) == list(range(120))
+
+
+def test_another_configuration_with_equal_tensors_is_named(tmp_path, caplog):
+    def run(rounds, config):
+        def make(session, model, inner):
+            atoll.export_with(model, {"config.json": config})
+            return method("DiLoCo")(session, model, inner)
+
+        caplog.clear()
+        run_job(make, rounds=rounds, founders=1, settings={"checkpoint_url": str(tmp_path)})
+        return [text for text in caplog.messages if "config.json" in text]
+
+    assert run(1, '{"heads": 4, "width": 8, "use_cache": true}') == []
+    assert run(2, '{"heads": 4, "width": 8, "use_cache": false, "new": 1}') == []
+    (warning,) = run(3, '{"heads": 2, "width": 8}')
+    assert "config.json: heads is 2 (was 4)." in warning
+    assert run(4, "no JSON") == []

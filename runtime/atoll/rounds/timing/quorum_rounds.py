@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 
 _STEP_HISTORY = 4
 """The next step's duration is estimated as the longest of this many recent steps."""
+_OFTEN_LATE, _LATE_HISTORY = 4, 10
+"""An island warns once when it has been late for so many of so many ops."""
 
 
 class Status(enum.Flag):
@@ -83,6 +85,7 @@ class QuorumRounds(Schedule):
         self._is_model_stale = False
         self._moment = 0  # odd during the user's turns, even between them
         self._stepped_s = 0.0
+        self._were_late: deque[bool] | None = deque(maxlen=_LATE_HISTORY)  # None once warned
         self._changed = threading.Condition()  # guards the fields below
         self._steps_s: deque[float] = deque(maxlen=_STEP_HISTORY)
         self._watcher: threading.Thread | None = None
@@ -310,6 +313,7 @@ class QuorumRounds(Schedule):
             case Action.LAUNCH | Action.LATE:
                 rounds.launch()
                 self._steps_at_launch = self._steps
+                self._count_lateness(action is Action.LATE)
                 with self._changed:
                     self._attendance.record_launch(time.monotonic())
                     self._is_overdue = rounds.in_flight[-1].staged.is_overdue
@@ -326,6 +330,18 @@ class QuorumRounds(Schedule):
                 assert_never(action)
         with self._changed:
             self._changed.notify_all()
+
+    def _count_lateness(self, is_late: bool) -> None:
+        if self._were_late is None or self.rounds.session.shard:
+            return
+        self._were_late.append(is_late)
+        if sum(self._were_late) == _OFTEN_LATE:
+            logger.warning(
+                "this island was late for %d of the last %d exchanges. Islands that miss each "
+                "other's exchanges make the model worse; raise delay_steps for a longer grace",
+                *(_OFTEN_LATE, len(self._were_late)),
+            )
+            self._were_late = None
 
     @property
     def _own_step_s(self) -> float:
