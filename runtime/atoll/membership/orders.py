@@ -67,7 +67,8 @@ def _is_news(state: State, order: Order) -> bool:
     job = state.job
     if order.kind == "rollback" or (job.news is not None and order in job.news.log):
         return False
-    return order.kind == "set" or order.number > job.obeyed or order.number == job.orders.pause
+    is_fresh = job.obeyed < order.number <= job.orders.last  # Others are of an earlier run.
+    return order.kind == "set" or is_fresh or order.number == job.orders.pause
 
 
 def kill(state: State, event: KillRequested) -> None:

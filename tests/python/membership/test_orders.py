@@ -52,6 +52,13 @@ def test_a_change_is_published_once_although_members_lag():
     assert bench.kinds().count("steered") == 1
 
 
+def test_the_pause_of_an_earlier_run_is_not_published():
+    bench = Bench().form("a")
+    pause = Order(kind="pause", author="ann", number=1, round=18)
+    bench.send("a", CourseNews(settings={}, round=17, log=(pause,), obeyed=1))
+    assert "steered" not in bench.kinds()
+
+
 @pytest.mark.parametrize("last", ["checkpoint", "pause"])
 def test_a_rollback_publishes_only_the_orders_that_take_effect_again(last):
     bench = Bench().form("a")
