@@ -236,7 +236,7 @@ class FaultTolerantOptimizer:
         with self._session.changing_state():
             self._update(self._reducer.totals, is_finite)
             self._steps.report()
-            self._session.step_over(self._exchange.epoch)
+            self._session.step_over(self._exchange.epoch, tuple(self._reducer.totals.senders))
         self._last_hyperparameters = self._hyperparameters()
 
     def _begin_step(self) -> None:

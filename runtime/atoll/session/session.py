@@ -175,11 +175,14 @@ class Session(Connection):
         """Reports this process as a state holder, for callers that transfer state themselves."""
         self._client.holding()
 
-    def step_over(self, epoch: int) -> None:
-        """Records that a step has committed in view `epoch`, and saves a checkpoint if due."""
+    def step_over(self, epoch: int, trained: tuple[bytes, ...] = ()) -> None:
+        """Records that a step has committed in view `epoch`, and saves a checkpoint if due.
+
+        `trained` are the peers that computed it, if other members only followed.
+        """
         self._checkpoints.begin(self._close_at_exit)
         self._checkpoints.round_over(epoch)
-        self._floor.round_over(epoch)
+        self._floor.round_over(epoch, trained)
 
     def changing_state(self) -> contextlib.AbstractContextManager[None]:
         """Encloses an update of the state in place and its `step_over`. Used by replicas."""

@@ -219,7 +219,8 @@ def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):
 
 
 def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
-    dies = "if done == 3: session._checkpoints._site.places[0].checkpointer.wait(); die()"
+    told = "getattr(session._ending._sent, 'stored_round', 0)"  # what the launcher knows
+    dies = f"while done == 3 and {told} < 2: time.sleep(0.01)\nif done == 3: die()"
     options = {"start": STAYS_AWAY, "step": dies, "CHECKPOINT_EVERY": 2}
     with Run(tmp_path / "down", "DiLoCo", 7, "--min-islands=2", **options) as down:
         assert Run(tmp_path / "other", "DiLoCo", 7, f"--join={down.address}").ends(0)[0] == 7

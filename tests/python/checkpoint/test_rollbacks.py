@@ -169,11 +169,13 @@ def test_a_ruined_job_goes_back_by_itself_as_often_as_it_may(tmp_path):
 @pytest.mark.parametrize("kind", ["DiLoCo", "StreamingDiLoCo", "replicas"])
 def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):
     step = "if island != 'island-0' and done == 3 and os.environ['ATOLL_RESTART'] == '0': die()"
-    with Run(tmp_path, kind, 30, "--islands=3 --max-restarts=0", step=step, MIN_MEMBERS=3) as run:
+    end = 200 if kind == "replicas" else 30  # Replicas step on while a joiner fetches.
+    with Run(tmp_path, kind, end, "--islands=3 --max-restarts=0", step=step, MIN_MEMBERS=3) as run:
+        run.until(lambda: "The job is waiting for more islands: 1 of 3" in run.log())
         for here in (1, 2):
-            waits = f"more islands: {here} of 3"
-            run.until(lambda: any(waits in e["headline"] for e in run.events("verdict")))  # noqa: B023
+            waits = f"island-{here - 1} | waiting for more islands: {here} of 3"
+            run.until(lambda: waits in run.log())  # noqa: B023
             run.until(lambda: catalog.survey(f"{tmp_path}/checkpoints")[0].key[0] == run.round)
-            assert run.round < 10
+            assert run.round < end - 20
             assert atoll("restart", run.address, f"island-{here}").returncode == 0
-        assert run.ends(0)[0] == 30
+        assert run.ends(0)[0] == end

@@ -27,7 +27,7 @@ import forked  # noqa: E402
 from atoll.checkpoint.peek import stored_values  # noqa: E402
 from launched import Job, atoll  # noqa: E402
 
-SYNC_EVERY = 2
+SYNC_EVERY = 5
 PATIENCE_S = 240
 BOTH = ["island-0", "island-1"]
 

@@ -106,7 +106,7 @@ def test_hangs_and_work_in_real_jobs(tmp_path, monkeypatch):
         ]
         for job in hanging:
             assert job.process.wait(120) == 0, job.log()
-            assert len(job.events("restarting")) == 2, job.log()
+            assert job.log().count("Restarting island") == 2, job.log()
             assert "begins at round 3" in job.log()
             assert "STATE LOST" not in job.log()
             assert [event["round"] for event in job.events("round")] == [1, 2, 3, 4, 5]
