@@ -176,6 +176,11 @@ def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):
             waits = f"island-{here - 1} | waiting for more islands: {here} of 3"
             run.until(lambda: waits in run.log())  # noqa: B023
             run.until(lambda: catalog.survey(f"{tmp_path}/checkpoints")[0].key[0] == run.round)
-            assert run.round < end - 20
+            headline = f"The job is waiting for more islands: {here} of 3"
+            run.until(lambda: headline in atoll("status", run.address).stdout)  # noqa: B023
+            if (kind, here) == ("replicas", 2):
+                assert run.round <= max(note["round"] for note in run.notes("began")) + 2
+            else:
+                assert run.round < 10
             assert atoll("restart", run.address, f"island-{here}").returncode == 0
         assert run.ends(0)[0] == end

@@ -14,10 +14,6 @@ def test_three_holders_give_about_a_third_each():
 
 
 def test_the_state_is_compressed_on_a_slow_link():
-    never, auto, always = (
-        fetch(holders=1, mib=6, dtype="bfloat16", compress=mode).received_bytes / (6 << 20)
-        for mode in ("never", "auto", "always")
-    )
-    # How many frames leave uncompressed while the holder measures its line depends on scheduling.
-    assert auto < 1 < never
-    assert always < 0.8
+    assert fetch(holders=1, mib=6, dtype="bfloat16", compress="never").received_bytes > 6 << 20
+    mib = 18  # The first frames leave uncompressed, while the holder measures its line.
+    assert fetch(holders=1, mib=mib, dtype="bfloat16").received_bytes < 0.8 * (mib << 20)

@@ -107,6 +107,9 @@ def test_hangs_and_work_in_real_jobs(tmp_path, monkeypatch):
         for job in hanging:
             assert job.process.wait(120) == 0, job.log()
             assert job.log().count("Restarting island") == 2, job.log()
+            # An island that returns after the last round is refused, and is due for a restart.
+            refused = job.log().count("the job is complete; start a new one")
+            assert 2 <= len(job.events("restarting")) <= 2 + refused, job.log()
             assert "begins at round 3" in job.log()
             assert "STATE LOST" not in job.log()
             assert [event["round"] for event in job.events("round")] == [1, 2, 3, 4, 5]
