@@ -99,9 +99,7 @@ def resumed(values: Mapping[str, Any], script: Script) -> Resumed:
         result["index"] = round_ * script.fragments
         dropped += ["the steps since each fragment's exchange"] * ("fragments" in stored)
     if changed:
-        before = ", ".join(f"{name}={(old | dict(course.pinned)).get(name)}" for name in changed)
-        why = "; dropped ".join(filter(None, (f"was {before}", " and ".join(dropped))))
-        course = logged(course, Order(values=changed, author=AUTHOR, why=why), round_)
+        course = logged(course, _order_of(changed, old | dict(course.pinned), dropped), round_)
     course = _following(course, changed, script, is_same=is_same_method(stored, script.identity))
     notes = [str(course.log[-1])] if changed else []
     notes += [
@@ -120,6 +118,16 @@ def changed_on_resume(course: courses.Course, round_: int) -> Settings:
     """Returns what the script has changed, if the job has just resumed after `round_` rounds."""
     entries = (one for one in course.log if (one.author, one.round) == (AUTHOR, round_ + 1))
     return {name: value for one in entries for name, value in one.values.items()}
+
+
+def _order_of(changed: Settings, old: Settings, dropped: list[str]) -> Order:
+    """Describes the changes. Of two methods, each is listed with only the settings that it has."""
+    now, was = dict(changed), {name: old.get(name) for name in changed}
+    if "method" in changed:
+        now, was = ({n: v for n, v in each.items() if v is not None} for each in (now, was))
+    before = ", ".join(f"{name}={value}" for name, value in was.items())
+    why = "; dropped ".join(filter(None, (f"was {before}", " and ".join(dropped))))
+    return Order(values=now, author=AUTHOR, why=why)
 
 
 def _has_other_vectors(stored: Settings, script: Script) -> bool:
