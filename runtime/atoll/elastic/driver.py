@@ -28,7 +28,7 @@ from atoll.activity import Patience
 from atoll.collectives.handle import Handle, abort_and_wait
 from atoll.elastic.device import HOST
 from atoll.elastic.device_transfer import Conversation, DeviceTransfer
-from atoll.elastic.gateway import GATEWAY, WORKERS_JOB, WORKERS_LOST
+from atoll.elastic.gateway import GATEWAY, WORKERS_JOB, WORKERS_LOST_ADVICE
 from atoll.elastic.identity import Worker
 from atoll.elastic.requests import (
     EnterOuterView,
@@ -389,7 +389,7 @@ class SessionDriver:
             if not self.gateway:
                 raise GatewayLeft("this island's gateway has ended")
             if len(self._members) == 1:
-                raise errors.StateUnavailable(f"{WORKERS_LOST}; see their logs")
+                raise errors.StateUnavailable(WORKERS_LOST_ADVICE)
         return Interrupted(self._members)
 
 

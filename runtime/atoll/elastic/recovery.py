@@ -199,8 +199,9 @@ def recovery(layout: Layout, reports: Sequence[WorkerReport], spec: RunSpec) -> 
     lost = [shard for shard, workers in holders.items() if not workers]
     if lost:
         raise StateUnavailable(
-            f"{len(lost)} vshards, the first {lost[0]}, were lost with their owners and backups: "
-            "the run can only go on from a checkpoint"
+            f"too many workers were lost at once, with both copies of {len(lost)} of the model's "
+            f"{len(holders)} vshards; restart the workers, as atoll run does, to go on from the "
+            "newest checkpoint or from other islands"
         )
     step = next_step(reports, spec)
     next_layout = repair(layout, {report.worker for report in reports}, spec)

@@ -1,8 +1,8 @@
 """Replaces the traceback with one line and an exit code when an island is removed from the job.
 
-A training loop need not know that its island can be drained, killed or expelled. Its next
-collective raises an error, which reaches this hook unless the script catches it. The codes are
-listed under "Exit codes" in docs/commands.md.
+A training loop need not know that its island can be drained, killed or expelled, or can lose its
+state. Its next collective raises an error, which reaches this hook unless the script catches it.
+The codes are listed under "Exit codes" in docs/commands.md.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from types import TracebackType
 
-from atoll.errors import CannotJoin, Drained, Expelled, JobStopped
+from atoll.errors import CannotJoin, Drained, Expelled, JobStopped, StateUnavailable
 
 EXIT_DRAINED = 0
 EXIT_NO_RESTART = 3
@@ -26,7 +26,7 @@ def exit_code(error: BaseException) -> int | None:
             return EXIT_DRAINED
         case Expelled() | CannotJoin():
             return EXIT_NO_RESTART if error.final else EXIT_MAY_RESTART
-        case JobStopped():
+        case JobStopped() | StateUnavailable():
             return EXIT_MAY_RESTART
         case _:
             return None

@@ -301,6 +301,18 @@ def test_new_workers_do_not_pass_for_those_that_all_died(tmp_path):
     assert len(result["losses"]) == 8, "it has gone on from round 2"
 
 
+def test_losing_too_many_workers_is_told_without_a_traceback(tmp_path):
+    deaths = {f"island-0-worker-{number}": ("agree", 1, 10) for number in (0, 1)}
+    config = DILOCO | {"limit": {"rounds": 3}, "deaths": deaths}
+    with start(tmp_path, "--elastic --islands 1 --workers 3", **config) as job:
+        (result,) = results_of(job)
+    assert len(result["losses"]) == 4, "it has gone on from round 2"
+    assert "worker-2 | atoll: too many workers were lost at once" in job.log()
+    assert "island-0 | atoll: the island has lost too many workers at once" in job.log()
+    assert "atoll run restarts it" in job.log()
+    assert "Traceback" not in job.log()
+
+
 def test_an_island_starts_without_a_worker_that_cannot(tmp_path):
     before = "assert name != 'island-0-worker-1', 'no such device'"
     config = DILOCO | {"limit": {"rounds": 1}, "each": "wait((folder / 'go').exists)"}

@@ -35,6 +35,7 @@ def run_raising(error: str) -> tuple[int, str, str]:
         ("Expelled('silent', 'unheard')", 1, "expelled from the job (silent): unheard"),
         ("Expelled('revoked', 'void')", 3, "expelled from the job (revoked): void"),
         ("Expelled('killed', 'ordered')", 3, "expelled from the job (killed): ordered"),
+        ("StateUnavailable('workers were lost')", 1, "workers were lost"),
         ("CannotJoin('nobody answers')", 1, "nobody answers"),
         ("CannotJoin('expired', final=True)", 3, "expired"),
     ],

@@ -22,3 +22,8 @@ WORKER = "-worker-"
 """Stands between the island's name and a number in a worker's name."""
 WORKERS_LOST = "the island has lost too many workers at once"
 """The launcher recognizes this error of a gateway, and looks for its cause among the workers."""
+WORKERS_LOST_ADVICE = (
+    f"{WORKERS_LOST}, and with them the steps of its round; atoll run restarts it from the other "
+    "islands or the newest checkpoint. If this repeats, see the workers' logs and the free memory"
+)
+"""The whole message of that error."""

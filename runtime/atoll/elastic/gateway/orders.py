@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
-from atoll.elastic.gateway import WORKERS_LOST
+from atoll.elastic.gateway import WORKERS_LOST_ADVICE
 from atoll.elastic.identity import Worker
 from atoll.elastic.requests import (
     Gather,
@@ -171,7 +171,7 @@ class Orders:
         """
         placed = [name for name, status in statuses.items() if status.is_placed]
         if not placed or (self._known and not self._known.issuperset(placed)):
-            raise StateUnavailable(f"{WORKERS_LOST}; see their logs")
+            raise StateUnavailable(WORKERS_LOST_ADVICE)
         self._known, self.workers = set(statuses), len(placed)
         return [statuses[name] for name in placed]
 
