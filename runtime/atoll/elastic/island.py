@@ -44,6 +44,7 @@ from atoll.elastic.step_timer import Notice, StepTimer
 from atoll.elastic.task import Batch, Loss, Task
 from atoll.errors import Expelled, MisuseError, NotFinite, SessionClosed
 from atoll.membership.messages import Departure
+from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -62,6 +63,8 @@ MIXED_ARITHMETIC_NOTICE = (
 
 REPORT_EVERY_S = 0.5
 """Limits the rate of progress reports, since steps can be very short."""
+
+_PASS_THE_SCHEDULER = "pass it to ElasticIsland as scheduler= and do not step it yourself"
 
 
 class ElasticIsland:
@@ -242,6 +245,12 @@ class ElasticIsland:
             outer=outer,
             device=device,
         )
+        self._unkept = None
+        # A gateway sends the rates with every step.
+        if isinstance(optimizer, torch.optim.Optimizer) and not (
+            learning_rate or self._driver.gateway
+        ):
+            self._unkept = UnkeptSchedule(optimizer, {"scheduler": scheduler}, _PASS_THE_SCHEDULER)
         self._driver.run(self.member.enter())
         if self._checkpoints is not None:
             session._ending.start(session._close_at_exit, is_elastic=True)
@@ -317,6 +326,8 @@ class ElasticIsland:
         layout = self.member.layout
         assert layout is not None
         self._adjust_clock(layout)
+        if self._unkept is not None:
+            self._unkept.after_step(self.step - 1)
         if self._checkpoints is not None:
             self._checkpoints.step_over(self.member.worker, layout)
         if self.member.released:

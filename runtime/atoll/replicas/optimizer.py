@@ -26,6 +26,7 @@ from atoll.replicas.position import WAITING_NOTE, to_json
 from atoll.replicas.state_server import StateServer
 from atoll.rounds.course.helm import Helm
 from atoll.rounds.island.vote import Topic
+from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,6 +42,7 @@ logger = logging.getLogger(__name__)
 MAX_SKIPPED = 100
 """A job that skips this many steps in a row has stopped learning. A GradScaler needs at most 40 to
 go from its first scale to its least."""
+_PASS_THE_SCHEDULER = "pass it to FaultTolerantOptimizer as scheduler= and do not step it yourself"
 
 
 class FaultTolerantOptimizer:
@@ -135,6 +137,8 @@ class FaultTolerantOptimizer:
         self._session.restore_own(durable)
         self._reducer.begin_training(inner, lambda: bool(self._tracker.missing))
         self._last_hyperparameters = self._hyperparameters()
+        self._last_epoch = getattr(scheduler, "last_epoch", None)
+        self._unkept = UnkeptSchedule(inner, {"scheduler": scheduler}, _PASS_THE_SCHEDULER)
         self._steps.begin()
         self._begin_step()
 
@@ -157,6 +161,7 @@ class FaultTolerantOptimizer:
         """
         if callable(loss):
             raise errors.MisuseError("step() takes a loss; replicas cannot repeat a closure")
+        self._refuse_stepped_scheduler()
         self._session.between_steps()
         try:
             if is_complete := self._ddp.complete():
@@ -238,6 +243,17 @@ class FaultTolerantOptimizer:
             self._steps.report()
             self._session.step_over(self._exchange.epoch, tuple(self._reducer.totals.senders))
         self._last_hyperparameters = self._hyperparameters()
+        self._last_epoch = getattr(self._scheduler, "last_epoch", None)
+        self._unkept.after_step(self._job.round - 1)
+
+    def _refuse_stepped_scheduler(self) -> None:
+        """Raises MisuseError if the script has stepped the scheduler since the last step."""
+        epoch = getattr(self._scheduler, "last_epoch", None)
+        if self._last_epoch is not None and epoch == self._last_epoch + 1:
+            raise errors.MisuseError(
+                "FaultTolerantOptimizer steps its scheduler itself, so the schedule would advance "
+                "twice; remove scheduler.step() from the loop"
+            )
 
     def _begin_step(self) -> None:
         """Serves those that wait for the state, and follows the operators' orders."""

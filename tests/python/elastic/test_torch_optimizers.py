@@ -119,6 +119,25 @@ def test_an_island_takes_a_schedule_in_three_ways(way):
     assert_like_torch(island.member.worker.layers.values(), *program(optim.AdamW, halving))
 
 
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_resumed_island_names_a_schedule_that_it_was_not_given(tmp_path, caplog):
+    for end in (3, 6):
+        assert not caplog.text
+        model, optimizer, scheduler = program(
+            optim.AdamW, partial(schedules.ExponentialLR, gamma=0.5)
+        )
+        with atoll.join({"metrics_port": -1, "checkpoint_url": str(tmp_path)}) as session:
+            island = atoll.ElasticIsland(
+                session, model, batch=batch, loss=nn.MSELoss(), optimizer=optimizer
+            )
+            while island.step < end:
+                island.train_step()
+                scheduler.step()
+            island.close()
+    assert "ElasticIsland as scheduler=" in caplog.text
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.02 * 0.5**6)
+
+
 def test_workers_with_different_rates_apply_no_step():
     trained = task_of(*program(optim.AdamW, None))
     tasks = {"a": trained, "b": replace(trained, learning_rate=lambda step: 0.1)}

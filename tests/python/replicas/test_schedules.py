@@ -76,6 +76,42 @@ def test_a_restarted_job_continues_its_schedule(tmp_path, name):
     assert len({rate for _, rate in wanted.values()}) > 2
 
 
+def step_by_hand(settings, make, end, *, is_passed=False):
+    """Trains with `scheduler.step()` in the loop, and returns the next learning rate."""
+    with atoll.join(settings) as session:
+        model = Model()
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        ddp, scheduler = atoll.FaultTolerantDDP(session, model), make(inner)
+        options = {"scheduler": scheduler} if is_passed else {}
+        optimizer = atoll.FaultTolerantOptimizer(ddp, inner, **options)
+        for _ in ddp.steps(end):
+            optimizer.zero_grad()
+            compute(ddp, "constant")
+            optimizer.step()
+            scheduler.step()
+    return inner.param_groups[0]["lr"]
+
+
+@pytest.mark.parametrize(
+    ("name", "outcome"), [("cosine", "was moved"), ("function", "begins anew")]
+)
+def test_a_resumed_job_names_a_schedule_that_it_was_not_given(name, outcome, tmp_path, caplog):
+    settings = checkpoint_settings(tmp_path / "run")
+    wanted = step_by_hand(STANDALONE, SCHEDULERS[name], STEPS)
+    step_by_hand(settings, SCHEDULERS[name], STEPS // 2)
+    assert not caplog.text
+    rate = step_by_hand(settings, SCHEDULERS[name], STEPS)
+    assert outcome in caplog.text
+    assert "FaultTolerantOptimizer as scheduler=" in caplog.text
+    assert (rate == pytest.approx(wanted)) == (name == "cosine")
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_scheduler_that_the_loop_steps_too_is_refused(name):
+    with pytest.raises(MisuseError, match=r"remove scheduler.step\(\)"):
+        step_by_hand(STANDALONE, SCHEDULERS[name], 2, is_passed=True)
+
+
 @pytest.mark.processes
 def test_a_restarted_job_takes_its_scripts_new_schedule(tmp_path, caplog):
     settings = checkpoint_settings(tmp_path / "run")

@@ -17,12 +17,16 @@ from torch.optim.lr_scheduler import LRScheduler
 
 logger = logging.getLogger(__name__)
 
+_KEEP_IT = 'make it before the method and pass keep={"schedule": schedule}'
+
 
 class UnkeptSchedule:
     """Watches an island's first two steps to see whether a schedule counts steps from zero."""
 
-    def __init__(self, inner: torch.optim.Optimizer, keep: Mapping[str, object]) -> None:
-        self._inner = inner
+    def __init__(
+        self, inner: torch.optim.Optimizer, keep: Mapping[str, object], advice: str = _KEEP_IT
+    ) -> None:
+        self._inner, self._advice = inner, advice
         self._is_done = any(
             hasattr(obj, "get_last_lr") or hasattr(obj, "schedulers") for obj in keep.values()
         )
@@ -59,9 +63,10 @@ class UnkeptSchedule:
                 group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
             outcome = "was moved there after two steps"
         logger.warning(
-            "the job is at about step %d, and this island's %s %s; make it before the method and "
-            'pass keep={"schedule": schedule}, so that it follows the job exactly',
+            "the job is at about step %d, and this island's %s %s; %s, so that it follows the job "
+            "exactly",
             self._missed,
             type(schedule).__name__,
             outcome,
+            self._advice,
         )
