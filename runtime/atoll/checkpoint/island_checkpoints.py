@@ -431,7 +431,12 @@ class IslandCheckpoints:
     def save(self, *, is_interrupted: bool = False) -> None:
         """Starts to store the last round. `is_interrupted` means that the next has begun."""
         committed, saved = self._last.committed, self.saved
-        if committed is None or saved is None:
+        if committed is None:
+            return
+        if saved is None:  # An elastic worker, whose next step would overwrite its part.
+            if committed.copy and committed.stored_at is None and not committed.problems:
+                self._last.snapshot_of(committed)
+                self._last.store()
             return
         is_current = not is_interrupted and saved.round == committed.round
         self._ending.is_copying, self._ending.wants_own = True, False

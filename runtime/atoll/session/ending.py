@@ -93,6 +93,8 @@ class Ending:
                 return False  # A dead process has taken its part along.
         elif error is not None or not membership.left:
             return True
+        if self._is_elastic and committed is not None and committed.copy is not None:
+            return True  # The other workers write only their own parts, unless they step again.
         view = None if committed is None else membership.history.get(committed.epoch)
         return view is None or membership.holders.isdisjoint(view.ids)
 

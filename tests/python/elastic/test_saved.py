@@ -78,6 +78,24 @@ def test_a_gradient_that_is_not_finite_ends_the_run_with_the_step_before_stored(
     assert layers[0].weight.isfinite().all()
 
 
+@pytest.mark.parametrize("later_steps", [0, 1])
+def test_the_session_stores_the_step_of_an_island_that_is_not_closed(later_steps, tmp_path):
+    layers, x = [nn.Linear(4, 4)], torch.ones(2, 4)
+    with atoll.join({"metrics_port": -1, "checkpoint_url": str(tmp_path)}) as session:
+        island = atoll.ElasticIsland(session, layers, batch=lambda *_: (x, x), loss=nn.MSELoss())
+        while island.step < STEPS:
+            island.train_step()
+        trained = island.parameters()[0].clone()
+        if later_steps:
+            session.save()
+            island.train_step()
+    assert atoll.load_layers(str(tmp_path), layers) == STEPS + later_steps
+    for part in tmp_path.glob(f"round-{STEPS + 1:010}-*"):
+        shutil.rmtree(part)
+    assert atoll.load_layers(str(tmp_path), layers) == STEPS
+    assert all_equal(flat_parameters(layers), [trained])
+
+
 def test_damaged_and_incomplete_checkpoints_are_skipped(tmp_path, caplog):
     trained = task(vshards=6)
     fresh = copy.deepcopy(list(trained.layers))

@@ -117,6 +117,31 @@ def test_workers_leave_gracefully_alone_or_together(launch, script, tmp_path):
     assert "STATE LOST" not in out, "the oldest worker is not the only state holder"
 
 
+FAILS_IN_TURN = """
+import torch
+import atoll
+
+torch.manual_seed(3)
+layers, x = [torch.nn.Linear(8, 8) for _ in range(4)], torch.ones(2, 8)
+with atoll.join() as session:
+    island = atoll.ElasticIsland(session, layers, batch=lambda *_: (x, x), loss=torch.nn.MSELoss())
+    while island.step < 5:
+        island.train_step()
+    session.barrier()
+    if session.island == "island-1":
+        session._client.wait(lambda now: len(now.view.members) == 1, 60.0)
+    raise ValueError("a mistake after the loop")
+"""
+
+
+def test_workers_that_fail_one_after_the_other_store_their_last_step(launch, script):
+    words = ("--elastic", "--workers", "2", "--max-restarts", "0")
+    code, out, err = launch("run", *words, script(FAILS_IN_TURN)).end()
+    assert code == 5
+    assert "a mistake after the loop" in err
+    assert "step 5 is stored in" in out
+
+
 KINDS = ("layout", "recovery", "throughput")
 
 
