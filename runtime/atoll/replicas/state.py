@@ -35,6 +35,9 @@ _MAX_OPTIMIZER_RATIO = 8
 _SCALAR_BYTES = 1 << 20
 """An additional allowance for the optimizer's scalars."""
 
+_ADDED_KEYS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "param_names"}
+"""Keys that torch adds to the groups of any optimizer."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaState:
@@ -193,11 +196,26 @@ def load(
         {key: _restore_tuple(original.get(key), value) for key, value in group.items()}
         for group, original in zip(values["groups"], own_groups, strict=True)
     ]
+    for group, original in zip(groups, own_groups, strict=True):
+        _check_settings(group, original, inner)
     schedule.load(scheduler, values.get("scheduler"))
     inner.load_state_dict({"state": optimizer_state, "param_groups": groups})
     undo_casts(inner, optimizer_state, uncast)
     for name, tensor in mine.items():
         tensor.copy_(found[name])
+
+
+def _check_settings(
+    group: Mapping[str, Any], own: Mapping[str, Any], inner: torch.optim.Optimizer
+) -> None:
+    """Raises ValueError if the group is another kind of optimizer's, which torch would load.
+
+    Another release of the same optimizer has only more settings, or only fewer.
+    """
+    foreign = sorted(group.keys() - own.keys() - _ADDED_KEYS)
+    missing = sorted(getattr(inner, "defaults", {}).keys() - group.keys())
+    if foreign and missing:
+        raise ValueError(f"it has {foreign[0]}, where {type(inner).__name__} has {missing[0]}")
 
 
 def _restore_tuple(original: Any, value: Any) -> Any:

@@ -51,6 +51,21 @@ def test_a_restarted_job_continues_to_the_bit(tmp_path, batch):
     assert steps_at(url) == [9, 8, 6, 4]
 
 
+@pytest.mark.parametrize("kinds", [("SGD", "AdamW"), ("AdamW", "SGD"), ("Adam", "RMSprop")])
+def test_a_resume_with_another_kind_of_optimizer_is_refused(tmp_path, kinds):
+    def step_with(kind):
+        with atoll.join(checkpoint_settings(tmp_path / "run")) as session:
+            ddp = atoll.FaultTolerantDDP(session, torch.nn.Linear(2, 2))
+            inner = getattr(torch.optim, kind)(ddp.parameters())
+            optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
+            ddp(torch.ones(2)).sum().backward()
+            optimizer.step()
+
+    step_with(kinds[0])
+    with pytest.raises(MismatchError, match=f"a different optimizer .*where {kinds[1]} has"):
+        step_with(kinds[1])
+
+
 class Normed(torch.nn.Module):
     """A model with batch-norm buffers, a non-persistent buffer and a frozen parameter."""
 
