@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import torch
@@ -12,6 +13,7 @@ from atoll.checkpoint import catalog, read
 from atoll.elastic import flat
 from atoll.elastic.flat import packings
 from atoll.elastic.requests import shard_of
+from atoll.elastic.split import _split
 from atoll.errors import CheckpointError, MismatchError, MisuseError
 
 if TYPE_CHECKING:
@@ -24,13 +26,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
+def load_layers(url: str, layers: Sequence[nn.Module] | nn.Module) -> int:
     """Loads an elastic island's newest complete checkpoint into `layers`, and returns its step.
 
     The island need not be running, and is not disturbed if it is.
 
         model = LlamaForCausalLM(config)
-        step = atoll.load_layers("/shared/run7", atoll.split_layers(model, example))
+        step = atoll.load_layers("/shared/run7", model)
         model.save_pretrained("out")
 
     With an outer method the layers get the outer parameters of the last round. A damaged checkpoint
@@ -38,8 +40,9 @@ def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
 
     Args:
         url: The session's `checkpoint_url`.
-        layers: The layers that `ElasticIsland` was given. They share their parameters with the
-            model that they were split from, except with `split_layers(untie=True)`.
+        layers: The model or the layers that `ElasticIsland` was given. Layers share their
+            parameters with the model that they were split from, except with
+            `split_layers(untie=True)`. Frozen parameters and buffers keep their values.
 
     Raises:
         CheckpointError: There is no complete checkpoint.
@@ -47,7 +50,8 @@ def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
         MisuseError: The checkpoint was not written by an elastic island.
         ConfigError: The URL is unusable.
     """
-    if any(parameter.is_meta for layer in layers for parameter in layer.parameters()):
+    *others, usual = _ways_to_split(layers)
+    if any(parameter.is_meta for layer in usual for parameter in layer.parameters()):
         raise MisuseError("layers on the meta device cannot take values; build them on the CPU")
     url = url.rstrip("/")
     try:
@@ -68,15 +72,33 @@ def load_layers(url: str, layers: Sequence[nn.Module]) -> int:
             problem = str(error)
             logger.warning("step %d is passed over: %s", step, problem)
             continue
-        _copy_into(layers, values, url)
+        for other in others:
+            with suppress(MismatchError):
+                _copy_into(other, values, url)
+                return step
+        _copy_into(usual, values, url)
         return step
     raise CheckpointError(f"{url}: nothing can be loaded: {problem}")
+
+
+def _ways_to_split(given: Sequence[nn.Module] | nn.Module) -> list[list[nn.Module]]:
+    """Returns the lists of layers that an island may have trained, the usual one last."""
+    if isinstance(given, torch.nn.ModuleList) or not isinstance(given, torch.nn.Module):
+        return [list(given)]
+    model = getattr(given, "_orig_mod", given)  # from torch.compile
+    # As `layers=`, a Sequential keeps its nested ones whole.
+    return (
+        [list(model), _split(model)] if isinstance(model, torch.nn.Sequential) else [_split(model)]
+    )
 
 
 def _require_elastic(storage: Storage, entries: list[PartEntry]) -> None:
     for entry in entries:
         if entry.manifest is not None and "spine" not in entry.manifest.values:
-            raise MisuseError(f"{storage.url}/{entry.name} is not an elastic island's")
+            raise MisuseError(
+                f"{storage.url}/{entry.name} is not an elastic island's; read the checkpoints of "
+                "ElasticWorkers, methods and replicas with atoll export"
+            )
 
 
 def _read_parameters(parts: Sequence[LocatedPart]) -> dict[int, Tensor]:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from models import task
 from test_elastic_checkpoints import checkpointed_run
+from test_split import EXAMPLE, make_model
 from test_ties import heavily_tied
 from torch import nn
 
@@ -94,6 +95,24 @@ def test_the_session_stores_the_step_of_an_island_that_is_not_closed(later_steps
         shutil.rmtree(part)
     assert atoll.load_layers(str(tmp_path), layers) == STEPS
     assert all_equal(flat_parameters(layers), [trained])
+
+
+def nested():
+    return nn.Sequential(nn.Embedding(8, 4), nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 8)))
+
+
+@pytest.mark.parametrize(
+    ("make", "way"), [(make_model, "model"), (nested, "model"), (nested, "layers")]
+)
+def test_a_whole_model_is_loaded_like_its_layers(make, way, tmp_path):
+    model, x = make(), EXAMPLE % 8
+    options = {"batch": lambda *_: (x, x), "loss": lambda y, _: y.square().mean()}
+    with atoll.join({"metrics_port": -1, "checkpoint_url": str(tmp_path)}) as session:
+        island = atoll.ElasticIsland(session, **{way: model}, **options)
+        island.train_step()
+        island.close()
+    assert atoll.load_layers(str(tmp_path), model) == 1
+    assert all_equal(flat_parameters(island.member.task.layers), [*island.parameters().values()])
 
 
 def test_damaged_and_incomplete_checkpoints_are_skipped(tmp_path, caplog):
