@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -12,11 +13,14 @@ import torch
 
 from atoll.elastic import device_transfer, flat, optimizers
 from atoll.elastic.device import HOST, synchronize
+from atoll.elastic.gateway.constants import samples_of
 from atoll.elastic.planner import Costs
 from atoll.elastic.task import Layer, Task, loss_and_gradient
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+logger = logging.getLogger(__name__)
 
 REPEATS = 3
 """Each measurement is the fastest of this many runs, since the first one loads kernels."""
@@ -111,8 +115,17 @@ def _measure_layer(task: Task, layer: Layer, x: Tensor, targets: Tensor | None) 
             saved[storage.data_ptr()] = storage.nbytes()
         return tensor.detach()
 
+    constants = samples_of(layer.module)
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
         output = passes()
+    after = samples_of(layer.module)
+    if changed := [name for name in constants if after.get(name) != constants[name]]:
+        logger.warning(
+            "training changes %s of layer %d, which workers neither share nor store, so the stored "
+            "model will differ from the trained one; use an ordinary island or FaultTolerantDDP",
+            changed[0],
+            layer.index,
+        )
     return _LayerCost(
         seconds=_best_time_s(passes, task.device),
         activation_bytes=sum(saved.values()) + output.nbytes,

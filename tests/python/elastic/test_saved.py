@@ -115,6 +115,17 @@ def test_a_whole_model_is_loaded_like_its_layers(make, way, tmp_path):
     assert all_equal(flat_parameters(island.member.task.layers), [*island.parameters().values()])
 
 
+def test_a_buffer_that_training_changes_is_named(caplog):
+    layers, x = [nn.Linear(4, 4), nn.Linear(4, 4)], torch.ones(2, 4)
+    for layer in layers:
+        layer.register_buffer("constant", torch.tensor([1.0, torch.nan]))
+    nn.utils.spectral_norm(layers[1])
+    with atoll.join({"metrics_port": -1}) as session:
+        atoll.ElasticIsland(session, layers, batch=lambda *_: (x, x), loss=nn.MSELoss()).close()
+    (message,) = caplog.messages
+    assert message.startswith("training changes weight_u of layer 1")
+
+
 def test_damaged_and_incomplete_checkpoints_are_skipped(tmp_path, caplog):
     trained = task(vshards=6)
     fresh = copy.deepcopy(list(trained.layers))
