@@ -178,7 +178,8 @@ class Rounds:
             self.copies.after_step(steps)
         self._room.after_step()
         if stopwatch is not None:
-            stopwatch.pause(may_wait=bool(self.in_flight) or self.tally.steps_in_round >= self.due)
+            is_due = self.fragments > 1 or self.tally.steps_in_round >= self.due
+            stopwatch.pause(may_wait=is_due or bool(self.in_flight))
         self.session.between_steps()
         self.schedule.run(self.tally.steps_in_round)
         self._halt_if_ordered()
@@ -294,6 +295,8 @@ class Rounds:
         if final and not (is_corrupt or mid_step):
             self.schedule.merge.apply(shared, staged, exchanged)
         self.screen.absorb(staged, exchanged, launched=self.launched)
+        if self.pilot.stopwatch is not None:
+            self.pilot.stopwatch.note(exchanged, self.screen.agreement)
         if not staged.late:
             self.guard.count(exchanged.refused)
         if not mid_step:

@@ -151,7 +151,7 @@ def _following(
 ) -> courses.Course:
     """Returns the course without the settings that would overrule the script's changes."""
     void = {*changed, *(course.pinned.keys() - {*script.adjustable, *script.first, "lr_scale"})}
-    if course.pinned.get("sync_every", script.fragments) < script.fragments:
+    if not script.first and course.pinned.get("sync_every", script.fragments) < script.fragments:
         void.add("sync_every")
 
     first = script.first if changed else {}

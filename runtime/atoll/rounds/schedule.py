@@ -70,14 +70,20 @@ def streaming(
     """Returns the events of a round of `period` steps.
 
     Fragment p is launched at `offsets[p]` and absorbed `delay_steps` (tau) later. `offsets[0]` is
-    0.
+    0. Ops that share a step are launched one after another.
     """
     count = len(offsets)
     begins = [(at, (round_ - 1) * count + p) for p, at in enumerate(offsets) if p and round_ >= 1]
     begins.append((period, round_ * count))
     events = [Event(at, do, index) for at, index in begins for do in (Do.STAGE, Do.LAUNCH)]
+    first = {at: index for at, index in reversed(begins)}
+
+    def order(event: Event) -> tuple[int, int, Event]:
+        return event.at, 0 if event.do is Do.ABSORB else event.index - first[event.at], event
+
     if not delay_steps:
-        return tuple(sorted(events + [Event(at, Do.ABSORB_AT_ONCE, k) for at, k in begins]))
+        events += [Event(at, Do.ABSORB_AT_ONCE, k) for at, k in begins]
+        return tuple(sorted(events, key=order))
     # Ops from the previous round may still be in flight.
     earlier = [(at, (round_ - 2) * count + p) for p, at in enumerate(offsets) if p and round_ >= 2]
     if round_ >= 1:
@@ -85,9 +91,8 @@ def streaming(
     ends = [(at + delay_steps - period, k) for at, k in earlier] + [
         (at + delay_steps, k) for at, k in begins
     ]
-    return tuple(
-        sorted(events + [Event(at, Do.ABSORB, index) for at, index in ends if 0 < at <= period])
-    )
+    events += [Event(at, Do.ABSORB, index) for at, index in ends if 0 < at <= period]
+    return tuple(sorted(events, key=order))
 
 
 def blocking(round_: int, *, period: int) -> tuple[Event, ...]:
@@ -187,8 +192,8 @@ def _sequential(index: int, blocks: int, count: int) -> int:
 
 
 def offsets(count: int, period: int) -> tuple[int, ...]:
-    """Returns the steps t_p = floor(p * H / P), for P = count and H = period."""
-    return tuple(index * period // count for index in range(count))
+    """Returns the steps t_p = floor(p * H / P), for P = count and H = period. Only t_0 is 0."""
+    return tuple(index and max(1, index * period // count) for index in range(count))
 
 
 def check_schedule(count: int, *, period: int, delay_steps: int) -> None:

@@ -252,7 +252,7 @@ class SharedOuter(JobState):
         times = 0.7 * is_tight if self._schedule.overlaps else 1.5  # The rate may be too high.
         if self._past is None or not (times and rate and session.has_joiners):
             return contextlib.nullcontext()
-        nbytes = self._exchange.bytes_per_round(len(session.view.ids))
+        nbytes = self._exchange.bytes_per_round(len(session.view.ids)) / self.fragments
         return self._past.needing_line(times * nbytes / rate)
 
     def unpublish(self) -> None:

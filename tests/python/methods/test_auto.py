@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 import atoll
 from atoll.errors import MisuseError
 from atoll.methods.auto import decisions, recipe
+from atoll.methods.auto.fragments import EvenFragments
 from atoll.methods.auto.policy import AutoPolicy
 from atoll.methods.stability import largest_stable_lr
 from atoll.planning.job import codec_bits
@@ -69,6 +70,46 @@ def test_a_slow_line_is_hidden_after_the_start(cost):
     assert rounds[-1]["outer_momentum"] == 0
 
 
+@pytest.mark.parametrize("cost", [12, 48, 96])
+def test_fragments_exchange_more_often_and_arrive_sooner(cost):
+    whole, cut = rounds_of(20_000, cost), rounds_of(20_000, cost, largest=1 / 4)
+    middle = cut[len(cut) // 2]
+    assert (middle["sync_every"], middle["delay_steps"]) == (4 * cost // 3, cost // 4)
+    assert len(cut) > 1.9 * len(whole)  # The first rounds are alike.
+    waiting = [sum(cost for one in each if not one["delay_steps"]) for each in (cut, whole)]
+    assert waiting[0] < waiting[1]
+
+
+def test_results_may_arrive_later_beside_a_joiner():
+    now = recipe.Situation(islands=2, step=500, total_steps=1000, exchange_steps=10)
+    chosen = [recipe.choose(replace(now, replay_steps=steps), {}) for steps in (0, 10)]
+    assert [(one["sync_every"], one["delay_steps"]) for one in chosen] == [(30, 10), (40, 16)]
+
+
+@settings(derandomize=True, max_examples=200, deadline=None)
+@given(st.lists(st.integers(0, 1000), min_size=1, max_size=30).filter(any), st.integers(1, 8))
+def test_fragments_are_even_and_never_empty(numbers, count):
+    sizes, count = {f"p{n}": x for n, x in enumerate(numbers)}, min(count, sum(map(bool, numbers)))
+    parts = EvenFragments(count, "sequential", sizes).of(list(sizes))
+    assert [name for part in parts for name in part] == list(sizes)
+    totals = [sum(sizes[name] for name in part) for part in parts]
+    assert len(totals) == count and min(totals) > 0
+    assert max(totals) <= sum(numbers) / count + 2 * max(numbers)
+
+
+@pytest.mark.parametrize(
+    ("options", "least", "count"),
+    [({}, 25, 4), ({}, 10**6, 1), ({"quorum": 1}, 25, 1), ({"fragments": 16}, 10**6, 8)],
+)
+def test_a_large_model_is_exchanged_in_fragments(monkeypatch, options, least, count):
+    monkeypatch.setattr(recipe, "_LEAST_FRAGMENT", least)
+    model = Model()
+    with atoll.join({"metrics_port": -1}) as session:
+        outer = atoll.Auto(session, model, torch.optim.SGD(model.parameters()), **options)
+        assert outer.rounds.fragments == count
+        assert (f"in {count} fragments" in outer.choice) == (count > 1)
+
+
 def test_a_fast_line_gets_a_finer_codec_and_a_slow_island_fewer_steps():
     assert rounds_of(100, 0.01)[-1]["codec"] == "int8"
     assert rounds_of(2000, 4, speeds=(1, 1.1, 2))[-9]["slow"] == {"island-2": 6}
@@ -113,9 +154,11 @@ def test_alone_it_trains_like_a_plain_loop(kind, gain, beta2, used):
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize("fragments", [1, 4])
 @pytest.mark.parametrize("options", [{}, {"quorum": 2}, {"sync_every": 4, "delay_steps": 2}])
-def test_islands_stay_equal_through_a_death_and_a_join(options):
-    on_step, make = churn_at(death=(5, 1), joins=[(8, 1)]), partial(atoll.Auto, **options)
+def test_islands_stay_equal_through_a_death_and_a_join(options, fragments):
+    on_step = churn_at(death=(5, 1), joins=[(8, 1)])
+    make = partial(atoll.Auto, fragments=fragments, **options)
     job = run_job(make, rounds=None, samples=2000, founders=3, on_step=on_step)
     assert not job.unequal()
     assert job.islands[0].method.progress.samples == 2000
@@ -138,8 +181,10 @@ def test_a_quorum_gives_late_islands_a_third_of_a_round(options, steps):
 
 
 @pytest.mark.processes
-def test_a_record_repeats_a_run_to_the_bit(tmp_path):
+@pytest.mark.parametrize("fragments", [1, 4])
+def test_a_record_repeats_a_run_to_the_bit(tmp_path, fragments):
     def run(folder, **options):
+        options["fragments"] = fragments
         more = {"limits": {"steps": 90}, "settings": {"log_dir": tmp_path / folder}}
         job = run_job(partial(atoll.Auto, **options), rounds=None, founders=2, **more)
         return job.islands[0].method.outer_parameters()
@@ -150,19 +195,44 @@ def test_a_record_repeats_a_run_to_the_bit(tmp_path):
 
 
 @pytest.mark.processes
-def test_no_step_is_lost_while_the_delay_comes_and_goes(tmp_path):
-    plans = [{"round": n, "sync_every": 1 + n % 5, "delay_steps": n % 3} for n in range(40)]
+@pytest.mark.parametrize("fragments", [1, 2, 4])
+@pytest.mark.parametrize("longest", [5, 13])
+def test_no_step_is_lost_while_the_delay_comes_and_goes(tmp_path, fragments, longest):
+    plans = [
+        {"round": n, "sync_every": 1 + n * 7 % longest, "delay_steps": n % 3} for n in range(40)
+    ]
     lines = (json.dumps({**AutoPolicy().first, **plan}) for plan in plans)
     (tmp_path / "record").write_text("\n".join(lines))
-    model = torch.nn.Linear(1, 1, bias=False)
-    model.weight.data.zero_()
+    model = torch.nn.ParameterList(torch.zeros(1) for _ in range(4))
     with atoll.join({"metrics_port": -1}) as session:
         inner = torch.optim.SGD(model.parameters())
-        outer = atoll.Auto(session, model, inner, replay=tmp_path / "record")
+        outer = atoll.Auto(session, model, inner, replay=tmp_path / "record", fragments=fragments)
         for _ in session.batches(range(999), batch_size=1, steps=77):
-            model.weight.data += 1
+            for parameter in model:
+                parameter.data += 1
             outer.step()
-    assert outer.outer_parameters().item() == model.weight.item() == 77
+    assert outer.outer_parameters().tolist() == [one.item() for one in model] == [77] * 4
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("quorum", [None, 2])
+@pytest.mark.parametrize("end", [{"limits": {"steps": 30}}, {"epochs": 1}, {"rounds": 3}])
+def test_a_run_ends_with_the_last_steps_of_every_fragment(end, quorum):
+    def move(job, island, round_, step):
+        for parameter in island.model.parameters():
+            parameter.data += 1
+
+    plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0, "quorum": quorum}
+    make = partial(atoll.Auto, sync_every=12, delay_steps=2, fragments=4, **plain)
+    zeros = {"data": [0.0] * 240, "model": partial(Model, 2), "on_step": move}
+    job = run_job(make, **{"rounds": None, **end}, founders=2, **zeros)
+    began = torch.nn.utils.parameters_to_vector(Model(2).parameters()).detach()
+    for island in job.islands:
+        moved = island.method.outer_parameters() - began
+        if quorum is None:
+            torch.testing.assert_close(moved, torch.full_like(moved, len(island.sums)))
+        ended = dict(island.model.named_parameters())
+        torch.testing.assert_close(island.method.named_outer_parameters(), ended)
 
 
 def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
@@ -176,7 +246,8 @@ def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
 
 @pytest.mark.parametrize(
     "options",
-    [{"budget": 0}, {"budget": "9GB"}, {"budget": 1, "sync_every": 2}, {"replay": "absent"}],
+    [{"budget": 0}, {"budget": "9GB"}, {"budget": 1, "sync_every": 2}, {"replay": "absent"}]
+    + [{"fragments": 0}, {"fragments": 2.5}],
 )
 def test_bad_arguments_are_named(options):
     model = Model()

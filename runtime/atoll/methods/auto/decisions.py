@@ -42,11 +42,12 @@ def read(path: Path) -> dict[int, Settings]:
     return found
 
 
-def describe(chosen: Settings) -> str:
+def describe(chosen: Settings, fragments: int = 1) -> str:
     """Returns the settings in words."""
     steps, delay = chosen["sync_every"], min(chosen["delay_steps"], chosen["sync_every"] - 1)
     parts = [
         f"{chosen['codec'] or 'fp32'} every {f'{steps} steps' if steps > 1 else 'step'}",
+        *([f"in {fragments} fragments"] if fragments > 1 else []),
         f"overlapping {delay}" if delay else "blocking",
         f"outer rate {chosen['outer_lr']:g}",
         f"momentum {chosen['outer_momentum']:g}",

@@ -1,6 +1,6 @@
 """`Auto`: DiLoCo's parts, with settings that follow the job and its lines.
 
-schedule     Overlapped, or QuorumRounds     steps and delay by round
+schedule     Overlapped, or QuorumRounds     steps and delay by round, fragments in turn
 exchange     AllReduce                       codec by round, error feedback for two bits
 outer step   Nesterov                        rate and momentum by round
 """
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.errors import MisuseError
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.auto import decisions, recipe
+from atoll.methods.auto.fragments import fragments_of
 from atoll.methods.auto.policy import AutoPolicy, exchange_steps
 from atoll.methods.error_feedback import Residual
 from atoll.methods.method import Method, job_setting
@@ -24,8 +25,9 @@ from atoll.model.optimizers import is_normalized
 from atoll.rounds.course.settings import Settings, check
 from atoll.rounds.course.state import Course, RoundPlan
 from atoll.rounds.engine import Rounds
-from atoll.rounds.island.vote import Topic
+from atoll.rounds.island.vote import IslandVote, Topic
 from atoll.rounds.options import check_options
+from atoll.rounds.schedule import closes
 from atoll.rounds.timing.merge import KeepWork
 from atoll.rounds.timing.quorum_rounds import QuorumRounds
 from atoll.rounds.timing.scheduling import Overlapped, Schedule
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.rounds.exchange import Staged
+    from atoll.rounds.exchange import Exchanged, Staged
     from atoll.rounds.timing.quorum import Quorum
     from atoll.session.host import MethodHost
 
@@ -76,6 +78,7 @@ class Auto(Method):
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         inner_gain: float | None = None,
+        fragments: int | None = None,
         quorum: Quorum | int | None = None,
         replay: str | Path | None = None,
         weights: str = "samples",
@@ -94,6 +97,8 @@ class Auto(Method):
             codec: "fp32" turns compression off.
             inner_gain: A factor on the inner learning rate, but not on its weight decay. Adam's
                 beta2 rises with it, to 0.99 at most. 1 leaves the inner optimizer alone.
+            fragments: The parts of the model that are exchanged in turn, at most one for each
+                tensor. Defaults to 4 from 100 M parameters on, and to 1 below or with a quorum.
             replay: An earlier run's log folder, whose decisions this run repeats.
             outer_device: Defaults to the model's accelerator (docs/memory.md).
         """
@@ -104,6 +109,8 @@ class Auto(Method):
         for name, amount in (("budget", budget), ("steps", steps)):
             if not (amount is None or (isinstance(amount, int | float) and 0 < amount < math.inf)):
                 raise MisuseError(f"{name} must be a number above 0, not {amount!r}")
+        if fragments is not None and not (isinstance(fragments, int) and 0 < fragments <= 16):
+            raise MisuseError(f"fragments must be a whole number from 1 to 16, not {fragments!r}")
         check_options(budget=budget, sync_every=sync_every)
         policy = AutoPolicy(
             given=given,
@@ -112,11 +119,16 @@ class Auto(Method):
             has_quorum=quorum is not None,
             replayed={} if replay is None else decisions.read(Path(replay)),
         )
-        schedule: Schedule = Overlapped(_NOMINAL_STEPS, delay_steps=0, merge=KeepWork())
+        # A grace period ends with the next op, so fragments would make more islands late.
+        count = fragments or (None if quorum is None else 1)
+        cut = fragments_of(model, count, IslandVote(session, channel))
+        schedule: Schedule = Overlapped(
+            _NOMINAL_STEPS, delay_steps=0, merge=KeepWork(), fragments=cut
+        )
         if quorum is not None:
             grace = _LEAST_GRACE if delay_steps is None else 0.0
             schedule = QuorumRounds(
-                _NOMINAL_STEPS, quorum, delay_steps=delay_steps, least_grace=grace
+                _NOMINAL_STEPS, quorum, delay_steps=delay_steps, fragments=cut, least_grace=grace
             )
         step, exchange = Nesterov(1.0, 0.0), _CoarseFeedback(codec or recipe.COARSE)
         step.identity, exchange.identity = {}, {}
@@ -126,6 +138,7 @@ class Auto(Method):
             "quorum": policy.has_quorum,
             "normalized inner steps": policy.is_normalized,
             "replay": None if replay is None else digest(record),
+            **({} if cut is None else {"fragments": cut.count}),
         }
         rounds = Rounds(
             session,
@@ -141,7 +154,8 @@ class Auto(Method):
             policy=policy,
         )
         shared, rounds.pilot.total_steps = rounds.shared, int(steps or 0)
-        policy.numel = sum(shared.island.gather(Topic.SPEED, shared.layout.numel))
+        sizes = [sum(rounds.vote.gather(Topic.SPEED, x.numel)) for x in shared.layout.fragments]
+        policy.numel, policy.largest = sum(sizes), max(sizes) / sum(sizes)
         shared.course = Course(plans=(RoundPlan(round=0, changed=policy.first),))
         shared.ledger = replace(shared.ledger, steps=(policy.first["sync_every"],) * 2)
         self._recorded = -1
@@ -155,9 +169,10 @@ class Auto(Method):
         chosen = {"delay_steps": 0, "inner_gain": 1, **rounds.settings, **rounds.pilot.changed}
         cost = exchange_steps(rounds.pilot.course.memory, chosen.get("codec"))
         facts = f"{len(self.ledger.shares)} islands, an exchange takes {cost:.2g} steps"
+        settings = decisions.describe(chosen, rounds.fragments)
         return (
             f"{facts if len(self.ledger.shares) > 1 else 'one island'}: "
-            f"{decisions.describe(chosen)}, state on {rounds.shared.device or 'the host'}"
+            f"{settings}, state on {rounds.shared.device or 'the host'}"
         )
 
     def step(self, loss: torch.Tensor | float | None = None) -> None:
@@ -188,12 +203,14 @@ class _WholeResidual(Residual):
 
 
 class _CoarseFeedback(AllReduce):
-    """Uses error feedback only while the codec has two bits, so that the codec may change."""
+    """Uses error feedback only while the codec has two bits, so that the codec may change. Ends a
+    run with all work in the shared state."""
 
     residual_type = _WholeResidual
 
     def __init__(self, codec: str) -> None:
         super().__init__(codec, error_feedback=codec == recipe.COARSE)
+        self._had_work = False  # the last round that this process has seen close
 
     @property
     def settings(self) -> Settings:
@@ -202,6 +219,18 @@ class _CoarseFeedback(AllReduce):
     def rounds_alone(self) -> bool:
         """Also rounds for a lost partner, to which one exact mean costs as much as the model."""
         return super().rounds_alone() or self.shared.expects_return
+
+    def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
+        super().after_outer_step(staged, exchanged)
+        if closes(staged.index, self.shared.fragments):
+            self._had_work = any(exchanged.weights)
+
+    def wants_last_round(self) -> bool:
+        """All fragments but the first have trained since their last op. An island that leaves
+        early cannot send that work, because the others are in the middle of a round."""
+        shared = self.shared
+        is_needless = shared.session.leaving or not self._had_work
+        return shared.fragments > 1 and not shared.island.any(Topic.LAST_ROUND, is_needless)
 
     def residual_for(self, staged: Staged) -> Residual | None:
         is_alone = len(self.shared.session.view.ids) == 1 and not self.rounds_alone()

@@ -30,9 +30,11 @@ is about half of the pace planned for the end of a run."""
 
 @dataclass(slots=True, kw_only=True)
 class AutoPolicy:
-    """Implements `Policy`. See `Auto` for the attributes; `numel` counts an island's parameters."""
+    """Implements `Policy`. See `Auto` for the attributes. `numel` counts an island's parameters,
+    and `largest` is the largest fragment's part of them."""
 
     numel: int = 1
+    largest: float = 1.0
     given: Settings = field(default_factory=dict)
     budget: float | None = None
     is_normalized: bool = True
@@ -62,6 +64,7 @@ class AutoPolicy:
             step=step,
             total_steps=total and max(total, step + 1),
             exchange_steps=0.0,
+            largest=self.largest,
             replay_steps=_replay_steps([r.timing for r in reports if r.timing]),
             copy_steps=median_low(memory.get("copies", [0.0])),
             agreement=median_low(memory["agreement"] or [1.0]),

@@ -20,10 +20,18 @@ _WAITING = 1 / 6
 about as much training as the wait does."""
 _OVERLAPPED = 1 / 3
 """Otherwise it overlaps at most this part of the next round."""
+_BUSY = 3 / 4
+"""Fragments in turn take at most this part of the line's time. The rest absorbs delays."""
+_FRAGMENTS, _LEAST_FRAGMENT = 4, 25_000_000
+"""A fragment of this many parameters takes a gigabit line for as long as a round trip between
+continents. With smaller ones, the further round trips would cost what the fragments gain."""
 _COPYING = 0.1
 """An elastic island's copies take at most this part of a round. No delay hides them."""
 _REPLAYING = 1 / 4
 """The means take at most this part of a joiner's line, which adds 15 % to its transfer."""
+_SHARING = 1.6
+"""An exchange takes this much longer beside a joiner, which yields the line for 0.7 of its usual
+time and then takes two thirds."""
 _START = 0.1
 """In this first part of a run islands drift apart fastest, so rounds are shorter than the line
 carries for free. They grow with the root of the time, which adds about 7 % to the run."""
@@ -49,6 +57,7 @@ class Situation:
         step: The job's steps before the round.
         total_steps: The run's length, above `step`, or None if it is unknown.
         exchange_steps: The duration of an exchange, in inner steps.
+        largest: The largest fragment's part of the model.
         replay_steps: The time in which a mean reaches a joiner that is catching up, in steps.
         copy_steps: The time in which an elastic island copies its model each round, in steps.
         exchanges_left: How many more exchanges the budget allows in the run.
@@ -61,6 +70,7 @@ class Situation:
     step: int
     total_steps: float | None
     exchange_steps: float
+    largest: float = 1.0
     copy_steps: float = 0.0
     replay_steps: float = 0.0
     exchanges_left: float = math.inf
@@ -71,6 +81,11 @@ class Situation:
     @property
     def length(self) -> float:
         return self.total_steps or max(_ASSUMED_STEPS, 2 * self.step)
+
+
+def fragments_for(parameters: int) -> int:
+    """Returns in how many fragments a model is exchanged."""
+    return _FRAGMENTS if parameters >= _FRAGMENTS * _LEAST_FRAGMENT else 1
 
 
 def choose(now: Situation, given: Settings) -> dict[str, Any]:
@@ -98,10 +113,7 @@ def affords_every_step(now: Situation) -> bool:
 
 def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
     """Returns the fewest steps of a round that the line and the budget allow."""
-    free = now.exchange_steps / _WAITING
-    if may_overlap:  # A delay is a whole number of steps.
-        free = min(free, max(2, math.ceil(now.exchange_steps)) / _OVERLAPPED)
-    free *= math.sqrt(min(1.0, now.step / (_START * now.length)))
+    free = min(_free_steps(now, now.largest, may_overlap), _early_steps(now, may_overlap))
     if now.replay_steps:
         free = max(free, now.replay_steps / _REPLAYING)
     elif now.islands == 1:
@@ -110,6 +122,18 @@ def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
     # The first timings include warm-ups, so no round is longer than all before it.
     most = min(now.step, now.length / _FEWEST_ROUNDS, _MOST_STEPS)
     return max(math.ceil(min(free, most)), _budgeted_steps(now), now.least_steps)
+
+
+def _free_steps(now: Situation, largest: float, may_overlap: bool = True) -> float:
+    """Returns the shortest round that costs little time, for fragments up to this size."""
+    delay = max(2, math.ceil(largest * now.exchange_steps))  # It is a whole number of steps.
+    overlapped = max(delay / _OVERLAPPED, now.exchange_steps / _BUSY)
+    return min(now.exchange_steps / _WAITING, overlapped if may_overlap else math.inf)
+
+
+def _early_steps(now: Situation, may_overlap: bool = True) -> float:
+    """Returns the length of the blocking rounds with which a run starts."""
+    return _free_steps(now, 1.0, may_overlap) * math.sqrt(now.step / (_START * now.length))
 
 
 def _budgeted_steps(now: Situation) -> int:
@@ -123,10 +147,13 @@ def _budgeted_steps(now: Situation) -> int:
 
 def delay_steps(now: Situation, steps: int) -> int:
     """Returns for how many steps of a round training overlaps an exchange."""
-    is_brief = now.exchange_steps <= max(1.0, _WAITING * steps)
-    if is_brief or now.islands == 1 or now.step < _START * now.length:
-        return 0
-    return min(math.ceil(now.exchange_steps), round(steps * _OVERLAPPED))
+    is_brief = now.exchange_steps <= max(1.0, _WAITING * steps * now.largest)
+    blocks = is_brief or _early_steps(now) < _free_steps(now, now.largest)
+    if now.islands == 1:  # Its fragments cross the bus, which a delay hides at no cost.
+        blocks = now.largest == 1
+    slower = _SHARING if now.replay_steps else 1
+    delay = math.ceil(slower * now.largest * now.exchange_steps)
+    return 0 if blocks else min(delay, round(slower * steps * _OVERLAPPED))
 
 
 def horizon(now: Situation, steps: int) -> float:

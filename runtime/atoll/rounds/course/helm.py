@@ -111,7 +111,7 @@ class Helm:
             log=course.log,
             round=self._shared.round,
             obeyed=course.obeyed,
-            fragments=self._shared.fragments,
+            fragments=self._pilot.least_steps,
             saves=bool(self._session.settings.checkpoint_urls),
             is_late=self._is_late,
         )

@@ -44,7 +44,9 @@ class Pilot:
         self._shared, self._tally, self._policy = shared, tally, policy
         self.stopwatch: Stopwatch | None = None
         if policy is not None:
-            self.stopwatch = Stopwatch(shared.session, shared.island, device)
+            self.stopwatch = Stopwatch(shared.session, shared.island, device, shared.fragments)
+        self.least_steps = shared.fragments if policy is None else 1
+        """The shortest round that may be asked for. A policy's fragments may share a step."""
         self.total_steps = 0
         """The run's length, for a script that does not give it to `Session.batches`."""
         self._asked: dict[str, Any] = {}
@@ -91,7 +93,7 @@ class Pilot:
 
     def ask(self, changes: Settings, known: Settings) -> None:
         """Sends the changes with every report until one has committed. Raises MisuseError."""
-        settings.check(changes, known, fragments=self._shared.fragments)
+        settings.check(changes, known, fragments=self.least_steps)
         self._asked = {**self._asked, **changes}
 
     # --- the end of the run -----------------------------------------------------------------------
@@ -158,8 +160,6 @@ class Pilot:
         if staged.memo and staged.report is not None:
             sent = staged.report.changes.items()
             self._asked = dict(pair for pair in self._asked.items() if pair not in sent)
-        if self.stopwatch is not None:
-            self.stopwatch.note(exchanged)
         self.count(received, len(exchanged.members))
 
     def count(self, received: list[RoundReport], islands: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import statistics
 import time
+from collections import deque
 from typing import TYPE_CHECKING
 
 from atoll.model import remote
@@ -27,18 +28,28 @@ _MAX_MICROS = (1 << 32) - 1  # 71 minutes
 class Stopwatch:
     """Measures the time that the script spends between two calls of `step()`."""
 
-    def __init__(self, session: MethodHost, vote: IslandVote, device: torch.device | None) -> None:
+    def __init__(
+        self, session: MethodHost, vote: IslandVote, device: torch.device | None, fragments: int = 1
+    ) -> None:
         """`device` holds the model."""
         self._session, self._vote, self._device = session, vote, device
         self._served_bytes = 0
         self._steps_s: list[float] = []
         self._resumed_s = 0.0
+        self._ops_s: deque[float] = deque(maxlen=fragments)
         self._exchange_s = self._agreement = self._copy_s = self._replay_s = 0.0
 
-    def note(self, exchanged: Exchanged) -> None:
-        """Keeps the measurements of an exchange for the next report. Any thread may call it."""
-        self._exchange_s, self._replay_s = exchanged.seconds, exchanged.replay_s
-        self._agreement = 0.0 if math.isnan(exchanged.agreement) else round(exchanged.agreement, 3)
+    def note(self, exchanged: Exchanged, agreement: float) -> None:
+        """Keeps the measurements of an op for the next report. Any thread may call it.
+
+        `agreement` is that of all fragments. An exchange lasts as long as their ops together.
+        """
+        self._ops_s.append(exchanged.seconds)
+        self._exchange_s = sum(self._ops_s) * (len(self._ops_s) == self._ops_s.maxlen)
+        self._replay_s = exchanged.replay_s
+        self._agreement = (
+            0.0 if math.isnan(exchanged.agreement + agreement) else round(agreement, 3)
+        )
 
     def pause(self, *, may_wait: bool) -> None:
         """Ends a step. If an exchange may follow, the kernels still queued count for the step."""

@@ -46,8 +46,12 @@ class Topic(enum.IntEnum):
     """Whether a straggler proxy takes part in an exchange."""
     SPEED = 12
     """The durations of steps and exchanges."""
+    LAST_ROUND = 13
+    """Whether the run needs one more round."""
     ORDERS = 14
     """Which of the operators' orders have arrived."""
+    SIZES = 15
+    """The size of each process's model, before the method exists."""
 
 
 class IslandVote:

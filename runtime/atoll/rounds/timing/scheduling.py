@@ -273,7 +273,9 @@ class Overlapped(Schedule):
 
     def events_of(self, round_: int) -> tuple[Event, ...]:
         """Returns the events of a round, in order."""
-        offsets = schedule.offsets(self.rounds.fragments, self.period)
+        # A policy lets a slow island take fewer steps, and the others must not wait for its ops.
+        steps = self.period if self.rounds.pilot.stopwatch is None else self.rounds.due
+        offsets = schedule.offsets(self.rounds.fragments, steps)
         events = schedule.streaming(round_, offsets, period=self.period, delay_steps=self._delay)
         # After a change of settings, earlier ops than these may still be in flight.
         return Event(0, Do.ABSORB, min(event.index for event in events) - 1), *events
