@@ -21,12 +21,12 @@ from typing import Any
 from groups import GroupError, atoll_group
 
 from atoll.planning.job import Job, MethodChoice
-from atoll.planning.node import AUTO, Node, Step, fit
+from atoll.planning.node import Node, Step, auto_choice, fit
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 TIMEOUT_S = 300
 METHODS: dict[str, tuple[str, dict[str, Any], MethodChoice]] = {
-    "auto": ("Auto", {"delay_steps": 1, "codec": "two_bit"}, AUTO),
+    "auto": ("Auto", {"delay_steps": 1, "codec": "two_bit", "fragments": 4}, auto_choice(4)),
     "diloco": ("DiLoCo", {"codec": "int8"}, MethodChoice(method="diloco", every=2, codec="int8")),
     "streaming": (
         "StreamingDiLoCo",

@@ -32,6 +32,7 @@ import lines
 STEPS = 20
 METHODS: dict[str, tuple[str, dict[str, Any], int]] = {
     "auto": ("Auto", {}, 8),
+    "auto-fragments": ("Auto", {"fragments": 4}, 8),
     "auto-quorum": ("Auto", {"quorum": 1}, 8),
     "auto-plain": ("Auto", {"outer_momentum": 0.0}, 8),
     "streaming": ("StreamingDiLoCo", {"codec": "fp4", "delay_steps": 4}, 8),

@@ -37,6 +37,9 @@ ARMS = {
     "auto-churn": replace(_AUTO, churn=True),
     "auto-longer": replace(_AUTO, longer=1.25),
     "auto-overlapped": Arm(method="Auto", options={"sync_every": 30, "delay_steps": 10}),
+    "auto-fragments": Arm(
+        method="Auto", options={"sync_every": 14, "delay_steps": 3, "fragments": 4}
+    ),
     "auto-thrifty": Arm(method="Auto", options={"budget": 1 / 200}),
     "diloco": _paper("DiLoCo"),
     "localsgd": _paper("LocalSGD"),

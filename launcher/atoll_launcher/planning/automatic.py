@@ -20,6 +20,7 @@ class AutoPrediction:
     """`settings` are those in the middle of the run, and `sent_bytes` an island's in all of it."""
 
     settings: Settings
+    fragments: int
     compute_utilization: float
     hours: float
     sent_bytes: float
@@ -31,16 +32,18 @@ def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
     network = wires.network
     step_s = float(network.step_s.min())
     steps = job.steps / float((step_s / network.step_s).mean())
+    fragments = recipe.fragments_for(job.params)
     for codec in (recipe.FINE, recipe.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
-        cost = float(traffic.busy_s + traffic.latency_s) / step_s
+        cost = float(traffic.busy_s + fragments * traffic.latency_s) / step_s
         moments = [
             recipe.Situation(
                 islands=network.islands,
                 step=int(steps * (at + 0.5) / _MOMENTS),
                 total_steps=steps,
                 exchange_steps=cost,
+                largest=1 / fragments,
             )
             for at in range(_MOMENTS)
         ]
@@ -48,11 +51,15 @@ def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
             break
     chosen = [recipe.choose(now, {"codec": codec}) for now in moments]
     rounds = steps * fmean(1 / one["sync_every"] for one in chosen)
-    waiting = fmean(max(0, cost - one["delay_steps"]) / one["sync_every"] for one in chosen)
+    waiting = fmean(
+        max(0, cost - fragments * one["delay_steps"], cost - one["sync_every"]) / one["sync_every"]
+        for one in chosen
+    )
     # A result that arrives d steps late costs as much as rounds that are 2 d steps longer.
     fresh = steps * fmean(1 / (one["sync_every"] + 2 * one["delay_steps"]) for one in chosen)
     return AutoPrediction(
         settings=chosen[_MOMENTS // 2],
+        fragments=fragments,
         compute_utilization=1 / (1 + waiting),
         hours=steps * step_s * (1 + waiting) / 3600,
         sent_bytes=rounds * traffic.sent_bytes,

@@ -10,8 +10,9 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from atoll.errors import MisuseError
+from atoll.methods.auto.recipe import fragments_for
 from atoll.planning.job import Job, MethodChoice
-from atoll.planning.node import AUTO, Fit, Node, Step, fit
+from atoll.planning.node import Fit, Node, Step, auto_choice, fit
 from atoll_launcher import exit_codes
 from atoll_launcher.planning.plan import table_of
 from atoll_launcher.planning.request import Options, parse_request
@@ -65,7 +66,7 @@ def show(given: NodeOptions, options: Mapping[str, Any], *, as_json: bool) -> in
     if options["method"] == "auto":
         alone["method"] = None
     request = parse_request(Options(**{**options, **alone}))
-    choices = {"auto": AUTO, **request.choices}
+    choices = {"auto": auto_choice(fragments_for(request.job.params)), **request.choices}
     del choices["data-parallel"]
     if (asked := request.asked or "auto") not in choices:
         raise MisuseError(

@@ -85,7 +85,8 @@ def show(options: Options, *, rates: bool, as_json: bool) -> int:
     )
     print(f"\nby utilization alone: {best}; {why}")
     print(
-        f"\nauto: {describe(auto.settings)}; {100 * auto.compute_utilization:.1f} % computing, "
+        f"\nauto: {describe(auto.settings, auto.fragments)}; "
+        f"{100 * auto.compute_utilization:.1f} % computing, "
         f"{auto.hours:,.4g} hours, {scaled_bytes(auto.sent_bytes)} sent in all\n"
     )
     rows = [["", name, f"{100 * costs[name]:+.1f} %", f"{equal[name]:,.4g}"] for name in equal]

@@ -71,6 +71,7 @@ class MethodChoice:
         by_layer: Whether each layer's exchange starts right after its backward pass and blocks only
             its own forward pass. Otherwise exchanges start after a step and block a whole step.
         error_feedback: Whether an all-reduce keeps a residual, which costs only memory.
+        even_fragments: Streaming's number of equal fragments, as in `Auto`; 0 cuts by layers.
     """
 
     method: str
@@ -83,6 +84,7 @@ class MethodChoice:
     bits: float | None = None
     by_layer: bool = False
     error_feedback: bool = False
+    even_fragments: int = 0
 
     @property
     def sends_phi(self) -> bool:
@@ -112,9 +114,11 @@ def fragments(job: Job, choice: MethodChoice) -> list[Fragment]:
     parameters outside the blocks into a last, extra fragment. Fragment p of P starts at step
     floor(p * every / P). Other methods have a single fragment.
     """
+    if even := choice.even_fragments:
+        job = replace(job, layers=even, outside_params=0)
     blocks = job.params - job.outside_params
     streams = choice.method == "streaming"
-    count = -(-job.layers // choice.fragment_layers) if streams else 1
+    count = even or (-(-job.layers // choice.fragment_layers) if streams else 1)
     parts = [tuple(range(first, job.layers, count)) for first in range(count)]
     sizes = [blocks * len(part) // job.layers for part in parts]
     sizes[0] += blocks - sum(sizes)

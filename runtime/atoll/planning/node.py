@@ -11,9 +11,6 @@ from dataclasses import dataclass, replace
 
 from atoll.planning.job import IN_SLABS, Job, MethodChoice, largest_share, outer_bytes, wire_bytes
 
-AUTO = MethodChoice(method="diloco", every=3, overlap=1, codec="two_bit", error_feedback=True)
-"""`atoll.Auto` needs most memory with these settings."""
-
 _PARAMS_PER_SQUARE = 13
 """A layer of width C has 2.5 C^2 parameters in attention, and 3 matrices of 3.5 C^2."""
 _SAVED_PER_WIDTH = 41
@@ -74,6 +71,12 @@ class Fit:
     gpu_bytes: float
     host_bytes: float
     fits: bool
+
+
+def auto_choice(fragments: int) -> MethodChoice:
+    """Returns the settings with which `atoll.Auto` needs most memory."""
+    whole = MethodChoice(method="diloco", every=6, overlap=1, codec="two_bit", error_feedback=True)
+    return whole if fragments == 1 else replace(whole, method="streaming", even_fragments=fragments)
 
 
 def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:

@@ -339,9 +339,9 @@ class Rounds:
         self.schedule.on_round_begin()
 
     def finish(self) -> None:
-        """Ends a run or a pass, with one more round if the exchange needs it, and halts."""
+        """Ends a run or a pass, with one more round if that is needed, and halts."""
         self.schedule.finish()
-        last = self.round + self.exchange.wants_last_round()
+        last = self.round + (self.exchange.wants_last_round() or self.pilot.wants_last_round())
         while self.round < last:
             self.schedule.run(None)
             self.schedule.finish()

@@ -76,7 +76,7 @@ def streaming(
     begins = [(at, (round_ - 1) * count + p) for p, at in enumerate(offsets) if p and round_ >= 1]
     begins.append((period, round_ * count))
     events = [Event(at, do, index) for at, index in begins for do in (Do.STAGE, Do.LAUNCH)]
-    first = {at: index for at, index in reversed(begins)}
+    first = dict(reversed(begins))  # by step
 
     def order(event: Event) -> tuple[int, int, Event]:
         return event.at, 0 if event.do is Do.ABSORB else event.index - first[event.at], event

@@ -14,7 +14,7 @@ import torch
 import atoll
 from atoll.accelerator import bus, digests
 from atoll.planning import job as planned
-from atoll.planning.node import AUTO
+from atoll.planning.node import auto_choice
 from atoll.rounds.screening import norms
 from atoll.rounds.slabs import sample
 
@@ -34,8 +34,9 @@ CASES = {
     "int8": ("DiLoCo", {"codec": "int8"}, choice("diloco", "int8"), "resident"),
     "fp32": ("DiLoCo", {}, choice("diloco", "fp32"), "resident"),
     "streaming": ("StreamingDiLoCo", LATE, choice("streaming", "fp4", overlap=1), "paged"),
-    "auto": ("Auto", LATE, AUTO, "resident"),
-    "auto, paged": ("Auto", LATE, AUTO, "paged"),
+    "auto": ("Auto", LATE, auto_choice(1), "resident"),
+    "auto, paged": ("Auto", LATE, auto_choice(1), "paged"),
+    "auto, fragments": ("Auto", {"delay_steps": 2, "fragments": 4}, auto_choice(4), "paged"),
     "sparse": ("SparseLoCo", {}, choice("sparseloco", "sparse"), "resident"),
     "sparse, late": ("SparseLoCo", LATE, choice("sparseloco", "sparse", overlap=1), "resident"),
 }

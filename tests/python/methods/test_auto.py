@@ -93,7 +93,8 @@ def test_fragments_are_even_and_never_empty(numbers, count):
     parts = EvenFragments(count, "sequential", sizes).of(list(sizes))
     assert [name for part in parts for name in part] == list(sizes)
     totals = [sum(sizes[name] for name in part) for part in parts]
-    assert len(totals) == count and min(totals) > 0
+    assert len(totals) == count
+    assert min(totals) > 0
     assert max(totals) <= sum(numbers) / count + 2 * max(numbers)
 
 
@@ -246,8 +247,14 @@ def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
 
 @pytest.mark.parametrize(
     "options",
-    [{"budget": 0}, {"budget": "9GB"}, {"budget": 1, "sync_every": 2}, {"replay": "absent"}]
-    + [{"fragments": 0}, {"fragments": 2.5}],
+    [
+        {"budget": 0},
+        {"budget": "9GB"},
+        {"budget": 1, "sync_every": 2},
+        {"replay": "absent"},
+        {"fragments": 0},
+        {"fragments": 2.5},
+    ],
 )
 def test_bad_arguments_are_named(options):
     model = Model()

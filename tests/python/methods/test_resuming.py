@@ -51,7 +51,8 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
     for text in ("outer_lr=0.3", "outer_lr=0.7", "dropped the outer momentum", "size=8 (was 4)"):
         assert text in caplog.text
     switches = [line for line in caplog.messages if "method=" in line]
-    assert switches and not any("=None" in line for line in switches)
+    assert switches
+    assert not any("=None" in line for line in switches)
 
 
 @pytest.mark.parametrize("odd", "ab")

@@ -86,6 +86,12 @@ def test_several_slabs(options, founders, is_resident):
     assert rounds.screen.agreement > 0.5
 
 
+@pytest.mark.parametrize("delay_steps", [0, 2])
+def test_several_of_autos_fragments_in_flight(delay_steps):
+    options = {"fragments": 4, "delay_steps": delay_steps, "codec": "two_bit", "inner_gain": 1}
+    both_ways("Auto", options, model=mixed_model)
+
+
 def test_rounding_errors_of_a_mix_enter_the_next_delta():
     both_ways("StreamingDiLoCo", {"fragments": 1}, model=mixed_model)
 

@@ -27,7 +27,6 @@ from atoll.rounds.course.state import Course, RoundPlan
 from atoll.rounds.engine import Rounds
 from atoll.rounds.island.vote import IslandVote, Topic
 from atoll.rounds.options import check_options
-from atoll.rounds.schedule import closes
 from atoll.rounds.timing.merge import KeepWork
 from atoll.rounds.timing.quorum_rounds import QuorumRounds
 from atoll.rounds.timing.scheduling import Overlapped, Schedule
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from atoll.rounds.exchange import Exchanged, Staged
+    from atoll.rounds.exchange import Staged
     from atoll.rounds.timing.quorum import Quorum
     from atoll.session.host import MethodHost
 
@@ -203,14 +202,12 @@ class _WholeResidual(Residual):
 
 
 class _CoarseFeedback(AllReduce):
-    """Uses error feedback only while the codec has two bits, so that the codec may change. Ends a
-    run with all work in the shared state."""
+    """Uses error feedback only while the codec has two bits, so that the codec may change."""
 
     residual_type = _WholeResidual
 
     def __init__(self, codec: str) -> None:
         super().__init__(codec, error_feedback=codec == recipe.COARSE)
-        self._had_work = False  # the last round that this process has seen close
 
     @property
     def settings(self) -> Settings:
@@ -219,18 +216,6 @@ class _CoarseFeedback(AllReduce):
     def rounds_alone(self) -> bool:
         """Also rounds for a lost partner, to which one exact mean costs as much as the model."""
         return super().rounds_alone() or self.shared.expects_return
-
-    def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
-        super().after_outer_step(staged, exchanged)
-        if closes(staged.index, self.shared.fragments):
-            self._had_work = any(exchanged.weights)
-
-    def wants_last_round(self) -> bool:
-        """All fragments but the first have trained since their last op. An island that leaves
-        early cannot send that work, because the others are in the middle of a round."""
-        shared = self.shared
-        is_needless = shared.session.leaving or not self._had_work
-        return shared.fragments > 1 and not shared.island.any(Topic.LAST_ROUND, is_needless)
 
     def residual_for(self, staged: Staged) -> Residual | None:
         is_alone = len(self.shared.session.view.ids) == 1 and not self.rounds_alone()

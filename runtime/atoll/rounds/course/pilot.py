@@ -19,6 +19,7 @@ from atoll.rounds.course.orders import obeyed
 from atoll.rounds.course.progress import Progress, fraction_of, progress_of, steps_until, work_of
 from atoll.rounds.course.report import RoundReport
 from atoll.rounds.course.stopwatch import Stopwatch
+from atoll.rounds.island.vote import Topic
 from atoll.rounds.work import Work
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Pilot:
         self.total_steps = 0
         """The run's length, for a script that does not give it to `Session.batches`."""
         self._asked: dict[str, Any] = {}
+        self._had_steps = False  # the last round that this process has seen close
         self._entered: dict[int, int] = {}  # this process's steps at the start of each open round
         self.look(0)
 
@@ -118,6 +120,15 @@ class Pilot:
             own = math.inf  # No other island could make up for this site's data.
         return min(own, self.steps_left()) if self.may_end_by(self._running) else own
 
+    def wants_last_round(self) -> bool:
+        """Returns whether a policy's run ends with a round without steps, which sends what the
+        fragments have trained since their last ops. All processes of the island must call it."""
+        if self._policy is None or self._shared.fragments == 1:
+            return False
+        # An island that leaves early would wait for the end of the others' round.
+        is_needless = self._shared.session.leaving or not self._had_steps
+        return not self._shared.island.any(Topic.LAST_ROUND, is_needless)
+
     def _limit(self) -> Work:
         limits = self._shared.session.progress.limits
         return Work(limits.steps or 0, limits.samples or 0, limits.tokens or 0)
@@ -160,6 +171,7 @@ class Pilot:
         if staged.memo and staged.report is not None:
             sent = staged.report.changes.items()
             self._asked = dict(pair for pair in self._asked.items() if pair not in sent)
+        self._had_steps = any(one.work.steps for one in received)
         self.count(received, len(exchanged.members))
 
     def count(self, received: list[RoundReport], islands: int) -> None:
