@@ -109,6 +109,7 @@ def test_a_large_model_is_exchanged_in_fragments(monkeypatch, options, least, co
         outer = atoll.Auto(session, model, torch.optim.SGD(model.parameters()), **options)
         assert outer.rounds.fragments == count
         assert (f"in {count} fragments" in outer.choice) == (count > 1)
+        outer.change(sync_every=1)  # They may share a step.
 
 
 def test_a_fast_line_gets_a_finer_codec_and_a_slow_island_fewer_steps():

@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.training]
 
 METHODS = {
     "auto": atoll.Auto,
+    "auto, fragments": method("Auto", fragments=4, delay_steps=2),
     "auto, budget": method("Auto", sync_every=None, budget=1 / 60),
     **{
         name: method(name)

@@ -35,6 +35,7 @@ OTHERS = {
     "quorum": method("DiLoCo", quorum=2),
     "sparse": method("SparseLoCo"),
     "auto": method("Auto"),
+    "auto, fragments": method("Auto", fragments=4, delay_steps=2),
 }
 
 

@@ -55,6 +55,20 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
     assert not any("=None" in line for line in switches)
 
 
+def test_auto_resumes_with_other_fragments_and_loses_no_step(tmp_path):
+    def move(job, island, round_, step):
+        for parameter in island.model.parameters():
+            parameter.data += 1
+
+    plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0, "delay_steps": 2}
+    options = {"settings": {"checkpoint_url": str(tmp_path)}, "data": [0.0] * 999, "founders": 2}
+    for number, fragments in enumerate([1, 4, 4, 3, 1], 1):
+        make, limits = method("Auto", fragments=fragments, **plain), {"steps": 15 * number}
+        job = run_job(make, rounds=None, limits=limits, on_step=move, **options)
+        moved = {name: one.data + 15 * number for name, one in Model().named_parameters()}
+        torch.testing.assert_close(job.islands[0].method.named_outer_parameters(), moved)
+
+
 @pytest.mark.parametrize("odd", "ab")
 @pytest.mark.parametrize("what", ["codec", "batch_size"])
 def test_islands_that_resume_with_different_values_do_not_train_together(tmp_path, what, odd):

@@ -22,6 +22,7 @@ METHODS = {
     **test_course.METHODS,
     "straggler": method("DiLoCo", straggler_s=5.0),
     "auto": atoll.Auto,
+    "auto, fragments": method("Auto", sync_every=None, fragments=4),
 }
 
 
