@@ -22,6 +22,8 @@ from atoll.planning.job import codec_bits
 from atoll.rounds.course.settings import check
 from atoll.rounds.vectors import encoded, lossless
 
+LATE = {"sync_every": 4, "delay_steps": 2}
+
 
 def rounds_of(steps, cost, *, speeds=(1, 1, 1, 1), served=lambda round_: 0, **options):
     policy = AutoPolicy(numel=1 << 20, **options)
@@ -156,11 +158,11 @@ def test_alone_it_trains_like_a_plain_loop(kind, gain, beta2, used):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("fragments", [1, 4])
-@pytest.mark.parametrize("options", [{}, {"quorum": 2}, {"sync_every": 4, "delay_steps": 2}])
-def test_islands_stay_equal_through_a_death_and_a_join(options, fragments):
-    on_step = churn_at(death=(5, 1), joins=[(8, 1)])
-    make = partial(atoll.Auto, fragments=fragments, **options)
+@pytest.mark.parametrize(
+    "options", [{}, {"quorum": 2}, LATE, {"fragments": 4}, {"fragments": 4, **LATE}]
+)
+def test_islands_stay_equal_through_a_death_and_a_join(options):
+    on_step, make = churn_at(death=(5, 1), joins=[(8, 1)]), partial(atoll.Auto, **options)
     job = run_job(make, rounds=None, samples=2000, founders=3, on_step=on_step)
     assert not job.unequal()
     assert job.islands[0].method.progress.samples == 2000
@@ -217,24 +219,29 @@ def test_no_step_is_lost_while_the_delay_comes_and_goes(tmp_path, fragments, lon
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("quorum", [None, 2])
-@pytest.mark.parametrize("end", [{"limits": {"steps": 30}}, {"epochs": 1}, {"rounds": 3}])
-def test_a_run_ends_with_the_last_steps_of_every_fragment(end, quorum):
+@pytest.mark.parametrize(
+    ("end", "rounds"),
+    [
+        ({"limits": {"steps": 30}}, 3),
+        ({"limits": {"samples": 200}}, 3),
+        ({"rounds": 3}, 3),
+        ({"limits": {"steps": 12}}, 2),  # The first round is planned before its limit is known.
+        ({"epochs": 1}, 4),
+    ],
+)
+def test_a_run_ends_with_the_last_steps_of_every_fragment(end, rounds):
     def move(job, island, round_, step):
         for parameter in island.model.parameters():
             parameter.data += 1
 
-    plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0, "quorum": quorum}
+    plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0}
     make = partial(atoll.Auto, sync_every=12, delay_steps=2, fragments=4, **plain)
-    zeros = {"data": [0.0] * 240, "model": partial(Model, 2), "on_step": move}
-    job = run_job(make, **{"rounds": None, **end}, founders=2, **zeros)
-    began = torch.nn.utils.parameters_to_vector(Model(2).parameters()).detach()
+    job = run_job(make, **{"rounds": None, **end}, founders=2, data=[0.0] * 240, on_step=move)
     for island in job.islands:
-        moved = island.method.outer_parameters() - began
-        if quorum is None:
-            torch.testing.assert_close(moved, torch.full_like(moved, len(island.sums)))
-        ended = dict(island.model.named_parameters())
-        torch.testing.assert_close(island.method.named_outer_parameters(), ended)
+        moved = {name: one.data + len(island.sums) for name, one in Model().named_parameters()}
+        torch.testing.assert_close(island.method.named_outer_parameters(), moved)
+        torch.testing.assert_close(dict(island.model.named_parameters()), moved)
+        assert island.method.round == rounds
 
 
 def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
@@ -255,6 +262,7 @@ def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
         {"replay": "absent"},
         {"fragments": 0},
         {"fragments": 2.5},
+        {"fragments": 2, "quorum": 1},
     ],
 )
 def test_bad_arguments_are_named(options):

@@ -99,7 +99,7 @@ class Workers:
 
 def train(name, drawn, rng, folder):
     """Island b dies, d joins, and a and d have `Workers`."""
-    is_cut = name == "StreamingDiLoCo" or (name == "Auto" and rng.random() < 0.5)
+    is_cut = name == "StreamingDiLoCo" or (name == "Auto" and "quorum" not in drawn)
     drawn, workers = drawn | {"fragments": 3} if is_cut else dict(drawn), {}
     is_stream, is_private = (drawn.pop(option, False) for option in options.DATA)
     death, join = ((rng.randint(2, 4), rng.randint(1, STEPS)) for _ in range(2))

@@ -97,7 +97,7 @@ class Auto(Method):
             inner_gain: A factor on the inner learning rate, but not on its weight decay. Adam's
                 beta2 rises with it, to 0.99 at most. 1 leaves the inner optimizer alone.
             fragments: The parts of the model that are exchanged in turn, at most one for each
-                tensor. Defaults to 4 from 100 M parameters on, and to 1 below or with a quorum.
+                tensor. Defaults to 4 from 100 M parameters on, and to 1 below. A quorum needs 1.
             replay: An earlier run's log folder, whose decisions this run repeats.
             outer_device: Defaults to the model's accelerator (docs/memory.md).
         """
@@ -110,7 +110,8 @@ class Auto(Method):
                 raise MisuseError(f"{name} must be a number above 0, not {amount!r}")
         if fragments is not None and not (isinstance(fragments, int) and 0 < fragments <= 16):
             raise MisuseError(f"fragments must be a whole number from 1 to 16, not {fragments!r}")
-        check_options(budget=budget, sync_every=sync_every)
+        is_cut = (fragments or 1) > 1
+        check_options(budget=budget, sync_every=sync_every, fragments=is_cut, quorum=quorum)
         policy = AutoPolicy(
             given=given,
             budget=budget,
@@ -118,16 +119,14 @@ class Auto(Method):
             has_quorum=quorum is not None,
             replayed={} if replay is None else decisions.read(Path(replay)),
         )
-        # A grace period ends with the next op, so fragments would make more islands late.
-        count = fragments or (None if quorum is None else 1)
-        cut = fragments_of(model, count, IslandVote(session, channel))
-        schedule: Schedule = Overlapped(
-            _NOMINAL_STEPS, delay_steps=0, merge=KeepWork(), fragments=cut
-        )
-        if quorum is not None:
-            grace = _LEAST_GRACE if delay_steps is None else 0.0
+        schedule: Schedule
+        if quorum is None:
+            cut = fragments_of(model, fragments, IslandVote(session, channel))
+            schedule = Overlapped(_NOMINAL_STEPS, delay_steps=0, merge=KeepWork(), fragments=cut)
+        else:
+            cut, grace = None, _LEAST_GRACE if delay_steps is None else 0.0
             schedule = QuorumRounds(
-                _NOMINAL_STEPS, quorum, delay_steps=delay_steps, fragments=cut, least_grace=grace
+                _NOMINAL_STEPS, quorum, delay_steps=delay_steps, least_grace=grace
             )
         step, exchange = Nesterov(1.0, 0.0), _CoarseFeedback(codec or recipe.COARSE)
         step.identity, exchange.identity = {}, {}

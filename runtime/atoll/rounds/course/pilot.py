@@ -51,7 +51,7 @@ class Pilot:
         self.total_steps = 0
         """The run's length, for a script that does not give it to `Session.batches`."""
         self._asked: dict[str, Any] = {}
-        self._had_steps = False  # the last round that this process has seen close
+        self._has_unsent_work = False  # after the last round that this process has seen close
         self._entered: dict[int, int] = {}  # this process's steps at the start of each open round
         self.look(0)
 
@@ -120,13 +120,22 @@ class Pilot:
             own = math.inf  # No other island could make up for this site's data.
         return min(own, self.steps_left()) if self.may_end_by(self._running) else own
 
+    def ends_whole(self, round_: int) -> bool:
+        """Returns whether all fragments wait for the end of this round, so that none misses the
+        last steps of a policy's run."""
+        if self._policy is None or self._shared.fragments == 1:
+            return False
+        limit, reach = self._limit(), self._course.plan_of(round_).reach
+        is_last = round_ + 1 == self._shared.session.progress.limits.rounds
+        return is_last or (reach is not None and fraction_of(reach, limit) >= 1)
+
     def wants_last_round(self) -> bool:
-        """Returns whether a policy's run ends with a round without steps, which sends what the
-        fragments have trained since their last ops. All processes of the island must call it."""
+        """Returns whether a run that has ended unforeseen needs a round without steps, which sends
+        the fragments' last work. All processes of the island must call it."""
         if self._policy is None or self._shared.fragments == 1:
             return False
         # An island that leaves early would wait for the end of the others' round.
-        is_needless = self._shared.session.leaving or not self._had_steps
+        is_needless = self._shared.session.leaving or not self._has_unsent_work
         return not self._shared.island.any(Topic.LAST_ROUND, is_needless)
 
     def _limit(self) -> Work:
@@ -171,7 +180,8 @@ class Pilot:
         if staged.memo and staged.report is not None:
             sent = staged.report.changes.items()
             self._asked = dict(pair for pair in self._asked.items() if pair not in sent)
-        self._had_steps = any(one.work.steps for one in received)
+        has_steps = any(one.work.steps for one in received)
+        self._has_unsent_work = has_steps and not self.ends_whole(self._shared.round)
         self.count(received, len(exchanged.members))
 
     def count(self, received: list[RoundReport], islands: int) -> None:

@@ -287,7 +287,7 @@ class Overlapped(Schedule):
 
     def run(self, steps: int | None) -> None:
         rounds, is_over = self.rounds, self.is_round_over(steps)
-        while self._events and (is_over or self._events[0].at <= (steps or 0) + self._missed_steps):
+        while self._events and (is_over or self._is_due(self._events[0], steps or 0)):
             # Skip past ops: a joiner enters mid-round, and `finish` absorbs ahead of time.
             match self._events.popleft():
                 case Event(do=Do.STAGE, index=index) if index >= rounds.launched:
@@ -306,3 +306,9 @@ class Overlapped(Schedule):
             # The others began a delay ago. A policy lets islands take fewer steps, so none waits.
             if is_joining and rounds.pilot.stopwatch is not None:
                 self._missed_steps = self._delay
+
+    def _is_due(self, event: Event, steps: int) -> bool:
+        rounds = self.rounds
+        if event.at > steps + self._missed_steps:
+            return False
+        return event.do is not Do.STAGE or not rounds.pilot.ends_whole(rounds.running)
