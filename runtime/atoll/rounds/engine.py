@@ -164,6 +164,9 @@ class Rounds:
         )
         self.exchange.prepare()
         self.begin_round(shared.round)
+        if self.pilot.stopwatch is not None and self.has_share:
+            # After a resume, the ops left over from the last round carry this one's first steps.
+            self.tally.record_share(shared.round - 1, True)
         shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
         self.schedule.on_joined()
 

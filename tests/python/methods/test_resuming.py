@@ -55,11 +55,12 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
     assert not any("=None" in line for line in switches)
 
 
-def test_auto_resumes_with_other_fragments_and_loses_no_step(tmp_path):
-    def move(job, island, round_, step):
-        for parameter in island.model.parameters():
-            parameter.data += 1
+def move(job, island, round_, step):
+    for parameter in island.model.parameters():
+        parameter.data += 1
 
+
+def test_auto_resumes_with_other_fragments_and_loses_no_step(tmp_path):
     plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0, "delay_steps": 2}
     options = {"settings": {"checkpoint_url": str(tmp_path)}, "data": [0.0] * 999, "founders": 2}
     for number, fragments in enumerate([1, 4, 4, 3, 1], 1):
@@ -67,6 +68,16 @@ def test_auto_resumes_with_other_fragments_and_loses_no_step(tmp_path):
         job = run_job(make, rounds=None, limits=limits, on_step=move, **options)
         moved = {name: one.data + 15 * number for name, one in Model().named_parameters()}
         torch.testing.assert_close(job.islands[0].method.named_outer_parameters(), moved)
+
+
+def test_autos_fragments_keep_the_first_steps_after_a_resume_without_own_parts(tmp_path):
+    make = method("Auto", fragments=4, codec="fp32", outer_lr=1, outer_momentum=0, delay_steps=1)
+    settings = {"checkpoint_url": str(tmp_path), "checkpoint_own": False}
+    options = {"settings": settings, "data": [0.0] * 999, "founders": 2, "on_step": move}
+    for steps in (18, 48):
+        job = run_job(make, rounds=None, limits={"steps": steps}, **options)
+    moved = {name: one.data + 48 for name, one in Model().named_parameters()}
+    torch.testing.assert_close(job.islands[0].method.named_outer_parameters(), moved)
 
 
 @pytest.mark.parametrize("odd", "ab")
