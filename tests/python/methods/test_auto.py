@@ -225,7 +225,9 @@ def test_no_step_is_lost_while_the_delay_comes_and_goes(tmp_path, fragments, lon
         ({"limits": {"steps": 30}}, 3),
         ({"limits": {"samples": 200}}, 3),
         ({"rounds": 3}, 3),
-        ({"limits": {"steps": 12}}, 2),  # The first round is planned before its limit is known.
+        ({"rounds": 1}, 2),
+        ({"limits": {"steps": 12}}, 2),
+        ({"limits": {"steps": 20}}, 3),  # The second round is planned before the limit is known.
         ({"epochs": 1}, 4),
     ],
 )
@@ -242,6 +244,19 @@ def test_a_run_ends_with_the_last_steps_of_every_fragment(end, rounds):
         torch.testing.assert_close(island.method.named_outer_parameters(), moved)
         torch.testing.assert_close(dict(island.model.named_parameters()), moved)
         assert island.method.round == rounds
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("delay_steps", [0, 1])
+def test_only_overlapped_fragments_take_turns(delay_steps):
+    launched = {}
+
+    def note(job, island, round_, step):
+        launched.setdefault(round_, set()).add(island.method.rounds.launched)
+
+    make = partial(atoll.Auto, sync_every=8, delay_steps=delay_steps, fragments=4)
+    run_job(make, rounds=4, founders=2, on_step=note)
+    assert [len(launched[round_]) for round_ in (1, 2, 3)] == [1 + 3 * delay_steps] * 2 + [1]
 
 
 def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():

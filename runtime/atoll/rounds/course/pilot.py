@@ -121,21 +121,24 @@ class Pilot:
         return min(own, self.steps_left()) if self.may_end_by(self._running) else own
 
     def ends_whole(self, round_: int) -> bool:
-        """Returns whether all fragments wait for the end of this round, so that none misses the
-        last steps of a policy's run."""
+        """Returns whether a policy's fragments all wait for the end of this round. They do in the
+        last round, so that none misses its steps, and in a blocking one, where taking turns would
+        hide no time and costs some loss."""
         if self._policy is None or self._shared.fragments == 1:
             return False
-        limit, reach = self._limit(), self._course.plan_of(round_).reach
-        is_last = round_ + 1 == self._shared.session.progress.limits.rounds
-        return is_last or (reach is not None and fraction_of(reach, limit) >= 1)
+        plan, last = self._course.plan_of(round_), self._shared.session.progress.limits.rounds
+        reaches_limit = plan.reach is not None and fraction_of(plan.reach, self._limit()) >= 1
+        return reaches_limit or round_ + 1 == last or not plan.changed.get("delay_steps")
 
     def wants_last_round(self) -> bool:
         """Returns whether a run that has ended unforeseen needs a round without steps, which sends
         the fragments' last work. All processes of the island must call it."""
         if self._policy is None or self._shared.fragments == 1:
             return False
+        # Only the first fragment is exchanged in a job's first round.
+        has_own = bool(self._tally.steps and self._tally.steps_since(1))
         # An island that leaves early would wait for the end of the others' round.
-        is_needless = self._shared.session.leaving or not self._has_unsent_work
+        is_needless = self._shared.session.leaving or not (self._has_unsent_work or has_own)
         return not self._shared.island.any(Topic.LAST_ROUND, is_needless)
 
     def _limit(self) -> Work:
