@@ -123,7 +123,7 @@ class Pilot:
     def ends_whole(self, round_: int) -> bool:
         """Returns whether a policy's fragments all wait for the end of this round. They do in the
         last round, so that none misses its steps, and in a blocking one, where taking turns would
-        hide no time and costs some loss."""
+        hide no time."""
         if self._policy is None or self._shared.fragments == 1:
             return False
         plan, last = self._course.plan_of(round_), self._shared.session.progress.limits.rounds
