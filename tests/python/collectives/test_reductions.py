@@ -198,7 +198,9 @@ def test_codecs_give_the_same_bits_to_all(islands, codec, rounding):
         assert all(torch.equal(result, results[0]) for result in results)
         expected = torch.stack(inputs).sum(0)
         loss = float((results[0] - expected).abs().max() / expected.abs().max())
-        assert loss < TOLERANCES[codec] * (4 if plan == "ring" else 1.5), plan
+        used = handles[0].wait().plan  # "auto" chooses by the measured links.
+        assert used == plan or plan in ("auto", "grouped")
+        assert loss < TOLERANCES[codec] * (4 if used == "ring" else 1.5), plan
         assert (loss > 0) or codec == "fp32"
 
 

@@ -12,14 +12,15 @@ LLAMA = ["plan", "--params=8.03B", "--layers=32", "--outside-params=1.05B"]
 @pytest.mark.parametrize(
     ("options", "state", "verdict"),
     [
-        ("--node=8x80GB", "resident", "fits, with"),
+        ("--node=8x80GB", "paged", "fits, with"),
+        ("--node=8x80GB --method=diloco", "resident", "fits, with"),
         ("--node=8x80GB --tokens=7k --method=auto", "paged", "fits, with"),
         ("--node=8x80GB --method=streaming", "paged", "fits, with"),
         ("--node=8x80GB --tokens=7k --method=sparseloco", "host", "fits, with"),
-        ("--node=8x80GB,128GB", "resident", "but the host lacks"),
+        ("--node=8x80GB,128GB", "paged", "but the host lacks"),
         ("--node=8x80GB --ddp", "paged", "it fits with FSDP2"),
         ("--node=8x48GB", "paged", "it fits with --tokens 2048 or --recompute"),
-        ("--node=8x48GB --recompute --vocabulary=32k", "resident", "fits, with"),
+        ("--node=8x48GB --recompute --vocabulary=32k --method=diloco", "resident", "fits, with"),
         ("--node=8x80GB --tokens=1M", "paged", "take fewer --tokens"),
         ("--node=80GB", "paged", "take more or larger GPUs"),
     ],
