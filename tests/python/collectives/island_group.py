@@ -56,7 +56,7 @@ class Islands:
 Form = Callable[[int], Islands]
 
 
-def form_islands(stack: ExitStack, count: int) -> Islands:
+def form_islands(stack: ExitStack, count: int, **settings: object) -> Islands:
     coordinator = stack.enter_context(Coordinator(min_islands=count))
     sessions = []
     for name in "abcdefgh"[:count]:
@@ -66,6 +66,7 @@ def form_islands(stack: ExitStack, count: int) -> Islands:
                 "job": "reef",
                 "island": name,
                 "metrics_port": 0,
+                **settings,
             }
         )
         stack.callback(session.close)

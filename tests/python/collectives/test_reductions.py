@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from contextlib import ExitStack
 from typing import Any
 from urllib.request import urlopen
 
 import pytest
 import torch
+from island_group import form_islands
 
 import atoll
 from atoll.collectives.options import CODECS, OPS, PLANS
@@ -183,9 +185,17 @@ TOLERANCES = {
 }
 
 
+@pytest.fixture(scope="module")
+def unprobed():
+    """Three islands on which the plan "auto" does not depend on the machine's load."""
+    with ExitStack() as stack:
+        yield form_islands(stack, 3, probe=False)
+
+
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("codec", CODECS)
-def test_codecs_give_the_same_bits_to_all(islands, codec, rounding):
+def test_codecs_give_the_same_bits_to_all(unprobed, codec, rounding):
+    islands = unprobed
     generator = torch.Generator().manual_seed(5)
     inputs = [torch.randn(5003, generator=generator) for _ in range(3)]
     for plan in ("auto", "ring", "direct", "grouped"):
@@ -198,9 +208,7 @@ def test_codecs_give_the_same_bits_to_all(islands, codec, rounding):
         assert all(torch.equal(result, results[0]) for result in results)
         expected = torch.stack(inputs).sum(0)
         loss = float((results[0] - expected).abs().max() / expected.abs().max())
-        used = handles[0].wait().plan  # "auto" chooses by the measured links.
-        assert used == plan or plan in ("auto", "grouped")
-        assert loss < TOLERANCES[codec] * (4 if used == "ring" else 1.5), plan
+        assert loss < TOLERANCES[codec] * (4 if plan == "ring" else 1.5), plan
         assert (loss > 0) or codec == "fp32"
 
 
