@@ -99,8 +99,7 @@ class Workers:
 
 def train(name, drawn, rng, folder):
     """Island b dies, d joins, and a and d have `Workers`."""
-    is_cut = name == "StreamingDiLoCo" or (name == "Auto" and "quorum" not in drawn)
-    drawn, workers = drawn | {"fragments": 3} if is_cut else dict(drawn), {}
+    drawn, workers = drawn | {"fragments": 3} if name == "StreamingDiLoCo" else dict(drawn), {}
     is_stream, is_private = (drawn.pop(option, False) for option in options.DATA)
     death, join = ((rng.randint(2, 4), rng.randint(1, STEPS)) for _ in range(2))
     churn = churn_at(death=death, joins=[join])
@@ -142,7 +141,16 @@ def test_an_allowed_combination_survives_a_kill_and_a_join(seed, tmp_path):
     while why_not:
         drawn, why_not = draw(name, rng)
     print(name, drawn)
-    job = train(name, drawn, rng, tmp_path)
+    assert_survived(train(name, drawn, rng, tmp_path), tmp_path)
+
+
+@pytest.mark.parametrize("data", [{}, {"stream": True}, {"private": True}])
+def test_autos_fragments_survive_a_kill_and_a_join(data, tmp_path):
+    drawn = {"fragments": 3, "delay_steps": 1, **data}
+    assert_survived(train("Auto", drawn, random.Random(0), tmp_path), tmp_path)
+
+
+def assert_survived(job, folder):
     first, dead, _, joiner = job.islands
     assert dead.error
     assert joiner.rounds
@@ -151,7 +159,7 @@ def test_an_allowed_combination_survives_a_kill_and_a_join(seed, tmp_path):
     if first.method.consistency == "identical":
         assert job.unequal() == []
     if first.method.rounds.exchange.is_collective:
-        audited = launched.atoll("audit", tmp_path)
+        audited = launched.atoll("audit", folder)
         assert audited.returncode == 0, audited.stdout + audited.stderr
 
 
