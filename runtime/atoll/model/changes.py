@@ -25,6 +25,8 @@ class ModelWatch:
         self._model, self._owner, self._may_cast = model, owner, may_cast
         self._before = parameters_of(model)
         self._kinds = {id(p): self._kind(p) for p in self._before.values() if p.requires_grad}
+        self._optimizer: torch.optim.Optimizer | None = None
+        self._known = {id(p) for p in self._before.values()}
         # The hook is a plain dictionary's method, so the model can still be copied and pickled.
         self._loaded: dict[torch.nn.Module, object] = {}
         for module in model.modules():
@@ -51,15 +53,22 @@ class ModelWatch:
                 )
             else:
                 raise self._changed_error(name, "was replaced")
+        self._warn_of_outsiders()
 
     def check_optimizer(
         self, optimizer: torch.optim.Optimizer, masters: Collection[torch.Tensor] = ()
     ) -> None:
         """Warns about tensors that the optimizer trains outside the model, except `masters` and
-        the flat buffers of which these are views."""
-        known = {id(p) for p in (*self._before.values(), *masters, *(m._base for m in masters))}
-        trained = [p for group in optimizer.param_groups for p in group["params"]]
-        outside = [p for p in trained if p.requires_grad and id(p) not in known]
+        the flat buffers of which these are views. `check` warns about those that come later."""
+        self._optimizer = optimizer
+        self._known |= {id(p) for p in (*masters, *(m._base for m in masters))}
+        self._warn_of_outsiders()
+
+    def _warn_of_outsiders(self) -> None:
+        groups = self._optimizer.param_groups if self._optimizer else []
+        trained = [p for group in groups for p in group["params"]]
+        outside = [p for p in trained if p.requires_grad and id(p) not in self._known]
+        self._known |= set(map(id, outside))
         if outside:
             logger.warning(
                 "the optimizer trains %d tensors that are not parameters of the model (the first "

@@ -236,6 +236,7 @@ class FaultTolerantOptimizer:
     def _step_inner(self) -> None:
         notes = self._exchange.notes
         self._server.before_update(notes[peer] for peer in self._tracker.missing if peer in notes)
+        self._unkept.before_step(self._job.round)
         self._reducer.edits.record(self._last_hyperparameters != self._hyperparameters())
         is_finite = self._is_finite()
         with self._session.changing_state():
@@ -244,7 +245,6 @@ class FaultTolerantOptimizer:
             self._session.step_over(self._exchange.epoch, tuple(self._reducer.totals.senders))
         self._last_hyperparameters = self._hyperparameters()
         self._last_epoch = getattr(self._scheduler, "last_epoch", None)
-        self._unkept.after_step(self._job.round - 1)
 
     def _refuse_stepped_scheduler(self) -> None:
         """Raises MisuseError if the script has stepped the scheduler since the last step."""

@@ -3,6 +3,7 @@
 import copy
 import itertools
 import pickle
+from functools import partial
 
 import pytest
 import torch
@@ -132,17 +133,54 @@ def test_tensors_that_train_outside_the_model_are_reported(caplog):
     assert "1 tensors that are not parameters of the model" in caplog.text
 
 
-def test_a_schedule_that_is_not_kept_follows_the_job_or_is_reported(tmp_path, caplog):
-    def cosine(inner):
-        return lr_scheduler.CosineAnnealingLR(inner, 30)
+def test_a_tensor_that_the_optimizer_gets_later_is_reported_once(caplog):
+    def add(inner):
+        inner.add_param_group({"params": [nn.Parameter(torch.ones(7))]})
 
-    train(net(), 5, url=tmp_path, schedule=cosine)
+    train(net(), 3, schedule=add)
+    assert caplog.text.count("not parameters of the model (the first has shape [7])") == 1
+
+
+def of_transformers(inner):
+    return pytest.importorskip("transformers").get_cosine_schedule_with_warmup(inner, 0, 30)
+
+
+def in_sequence(inner):
+    parts = [lr_scheduler.LinearLR(inner, 0.1, 1, 4), lr_scheduler.CosineAnnealingLR(inner, 26)]
+    return lr_scheduler.SequentialLR(inner, parts, [4])
+
+
+def warm_up(step):
+    return min((step + 1) / 4, 1 - step / 40)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda inner: lr_scheduler.CosineAnnealingLR(inner, 30),
+        lambda inner: lr_scheduler.LambdaLR(inner, warm_up),
+        lambda inner: lr_scheduler.OneCycleLR(inner, 0.1, 30),
+        in_sequence,
+        of_transformers,
+    ],
+)
+def test_a_schedule_that_is_not_kept_follows_the_job(make, tmp_path, caplog):
+    train(net(), 5, url=tmp_path, schedule=make)
     assert "keep=" not in caplog.text
-    resumed, expected = (train(net(), 7, url=url, schedule=cosine) for url in (tmp_path, None))
+    resumed, expected = (train(net(), 7, url=url, schedule=make) for url in (tmp_path, None))
     assert resumed.inner.param_groups[0]["lr"] == pytest.approx(
         expected.inner.param_groups[0]["lr"]
     )
-    train(net(), 8, url=tmp_path, schedule=lambda inner: lr_scheduler.LambdaLR(inner, float))
+    assert "was moved there" in caplog.text
+
+
+def test_a_function_that_may_know_the_jobs_step_is_left_alone(tmp_path, caplog):
+    for rounds, start in ((5, 0), (7, 15)):
+        factor = lambda step: warm_up(start + step)  # noqa: B023, E731
+        outer = train(
+            net(), rounds, url=tmp_path, schedule=partial(lr_scheduler.LambdaLR, lr_lambda=factor)
+        )
+    assert outer.inner.param_groups[0]["lr"] == pytest.approx(0.1 * warm_up(21))
     assert "LambdaLR begins anew" in caplog.text
 
 

@@ -106,6 +106,36 @@ def test_a_resumed_job_names_a_schedule_that_it_was_not_given(name, outcome, tmp
     assert (rate == pytest.approx(wanted)) == (name == "cosine")
 
 
+@pytest.mark.processes
+def test_a_joiner_whose_loop_steps_a_schedule_with_a_warm_up_gets_the_same_bits():
+    stop = threading.Event()
+
+    def work(session):
+        model, history = Model(), {}
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        ddp = atoll.FaultTolerantDDP(session, model)
+        scheduler = schedules.LambdaLR(inner, lambda step: min(step / 3, 3 / (step + 1)))
+        optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
+        while not stop.is_set():
+            optimizer.zero_grad()
+            compute(ddp, "constant")
+            optimizer.step()
+            scheduler.step()
+            history[ddp.step] = state_digest(model, inner)
+            if (session.island, len(history)) == ("a", 4):
+                job.start("c", work)
+            if (session.island, len(history)) == ("c", 5):
+                stop.set()
+        return history
+
+    with ReplicaJob(founders=2) as job:
+        job.start("ab", work)
+    a, c = (job.results[name] for name in "ac")
+    steps = a.keys() & c.keys()
+    assert len(steps) >= 4
+    assert all(a[step] == c[step] for step in steps)
+
+
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_scheduler_that_the_loop_steps_too_is_refused(name):
     with pytest.raises(MisuseError, match=r"remove scheduler.step\(\)"):
