@@ -174,6 +174,7 @@ class WorkerCheckpoints:
                     groups[name][shard_name(shard)] = tensor.to(HOST, copy=True)
         # "spine" is the stored format's name for the run spec.
         values = {"spine": worker.spec.digest(), "outer": self._outer_text}
+        values |= {"frozen": worker.task.frozen} if worker.task.frozen else {}
         return Snapshot(round=worker.step, op_number=0, values=values, groups=groups)
 
     def wait(self, timeout_s: float | None = None) -> None:
@@ -200,7 +201,7 @@ class WorkerCheckpoints:
 
     # ---- reading ---------------------------------------------------------------------------------
 
-    def discover(self, spec: str) -> list[Stamp]:
+    def discover(self, spec: str, frozen: str | None = None) -> list[Stamp]:
         """Lists the complete checkpoints of the run whose digest is `spec`, newest first.
 
         The list is empty for a run that was killed before it completed its first checkpoint.
@@ -208,7 +209,8 @@ class WorkerCheckpoints:
         Raises:
             CheckpointError: The URL is unreadable, or every complete checkpoint has been lost.
             ConfigError: Another job wrote to the URL.
-            MismatchError: A checkpoint belongs to another task or outer method.
+            MismatchError: A checkpoint belongs to another task or outer method, or its run had
+                another digest of `frozen` parameters.
         """
 
         def check_entries(storage: Storage, entries: list[PartEntry]) -> None:
@@ -222,6 +224,11 @@ class WorkerCheckpoints:
                         f"{storage.url}/{entry.name} belongs to another task: its seed, layers, "
                         "optimizer, micro_batches or vshards differ; use the same ones, or name "
                         "another checkpoint_url to start from scratch"
+                    )
+                if frozen and values.get("frozen", frozen) != frozen:
+                    raise MismatchError(
+                        f"{storage.url}/{entry.name} was trained with other frozen parameters; "
+                        "load the same weights, or make them from the same seed"
                     )
                 if _without_island_names(values.get("outer")) != _without_island_names(
                     self._outer_text
@@ -301,9 +308,8 @@ def resume(
     an outer method the islands first agree on a round. Raises CheckpointError if checkpoints exist
     but none is intact, and MismatchError if workers see different ones.
     """
-    replies = yield Gather(
-        what="checkpoints", text=dump(found=durable.discover(worker.spec.digest()))
-    )
+    found = durable.discover(worker.spec.digest(), worker.task.frozen)
+    replies = yield Gather(what="checkpoints", text=dump(found=found))
     listings = [[(step, name) for step, name in load(replies[m])["found"]] for m in members]
     common = [stamp for stamp in listings[0] if all(stamp in other for other in listings)]
     if any(listings) and not common:

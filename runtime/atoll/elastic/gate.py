@@ -118,6 +118,7 @@ FACTS = {
     "pipeline": "asks for another number of stages, or of chunks",
     "device": "has another dtype, or another type of device",
     "outer": "has another outer method",
+    "frozen": "has other frozen parameters (load the same ones, or seed them)",
 }
 """The facts that all workers must share, and the message for each difference."""
 
@@ -131,8 +132,8 @@ def compatible_members(
     differs; the other members continue without it.
     """
     by_age = list(said) if layout is None else [w for w in layout.workers if w in said]
-    expected = {fact: said[by_age[0]][fact] for fact in FACTS}
+    expected = {fact: said[by_age[0]].get(fact) for fact in FACTS}
     for fact, complaint in FACTS.items():
-        if said[own][fact] != expected[fact]:
+        if said[own].get(fact) != expected[fact]:
             raise MismatchError(f"this worker {complaint} than {by_age[0]}, which joined earlier")
-    return tuple(w for w, facts in said.items() if all(facts[f] == expected[f] for f in FACTS))
+    return tuple(w for w, facts in said.items() if expected == {f: facts.get(f) for f in FACTS})

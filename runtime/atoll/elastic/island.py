@@ -13,6 +13,7 @@ The training loop stays in user code:
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import math
 import time
@@ -31,6 +32,7 @@ from atoll.elastic.checkpoints import WorkerCheckpoints
 from atoll.elastic.clocks import ClockAdvice, advise
 from atoll.elastic.driver import SessionDriver
 from atoll.elastic.fingerprint import fingerprint_of
+from atoll.elastic.gateway import WORKERS_JOB
 from atoll.elastic.member import Member
 from atoll.elastic.meta import Initialize, Initializer, is_on_meta
 from atoll.elastic.nvml import DeviceClock
@@ -44,6 +46,7 @@ from atoll.elastic.step_timer import Notice, StepTimer
 from atoll.elastic.task import Batch, Loss, Task
 from atoll.errors import Expelled, MisuseError, NotFinite, SessionClosed
 from atoll.membership.messages import Departure
+from atoll.rounds.frozen import digests_of
 from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
 
 if TYPE_CHECKING:
@@ -190,6 +193,8 @@ class ElasticIsland:
             initializer=Initializer(whole, layers, seed=seed, device=device, initialize=initialize)
             if is_meta
             else None,
+            # A gateway compares the frozen parameters itself.
+            frozen=None if is_meta or session.settings.job == WORKERS_JOB else _frozen_of(layers),
             learning_rate=learning_rate,
             max_norm=max_norm,
             outer=outer,
@@ -494,6 +499,11 @@ def _costs(task: Task, given: Costs | None, memory_bytes: int | None) -> tuple[C
     if len(given.seconds) != layers:
         raise MisuseError(f"costs name {len(given.seconds)} layers, the model has {layers}")
     return replace(given, memory_bytes=limit or given.memory_bytes), task.borders()
+
+
+def _frozen_of(layers: Sequence[nn.Module]) -> str | None:
+    digests = digests_of(torch.nn.ModuleList(layers)).values()
+    return hashlib.sha256("".join(digests).encode()).hexdigest()[:16] if digests else None
 
 
 def _open_checkpoints(

@@ -319,6 +319,7 @@ class Member:
                 arithmetic=self._arithmetic,
                 pipeline=[self._pipeline, self._chunks],
                 outer=None if self.task.outer is None else self.task.outer.text(),
+                frozen=self.task.frozen,
                 rounds=self.worker.rounds,
                 kind=self._kind,
                 device=[self.task.device == HOST, str(self.task.dtype)],

@@ -51,6 +51,7 @@ class Task:
         dtype: The layers' compute dtype. Gradient sums, masters and moments are always fp32.
         compile: Run the layers and the loss through torch.compile.
         initializer: Supplies the values of layers on the meta device.
+        frozen: A digest of the frozen parameters, which workers and checkpoints must agree on.
     """
 
     seed: int
@@ -68,6 +69,7 @@ class Task:
     dtype: torch.dtype = torch.float32
     compile: bool = False
     initializer: Initializer | None = None
+    frozen: str | None = None
 
     def __post_init__(self) -> None:
         if self.dtype not in (torch.float32, torch.bfloat16):

@@ -97,6 +97,10 @@ def test_another_arithmetic_or_task_is_refused(trained):
     group[2] = Member("w2", replace(trained, seed=8), pipeline=1, arithmetic="same")
     with pytest.raises(MismatchError, match="another task"):
         Simulation(group, seed=0, steps=1).run()
+    group = members(trained, 3, 1)
+    group[2] = Member("w2", replace(trained, frozen="other"), pipeline=1, arithmetic="same")
+    with pytest.raises(MismatchError, match="other frozen parameters"):
+        Simulation(group, seed=0, steps=1).run()
 
 
 @pytest.mark.parametrize("what", ["prepared", "state"])

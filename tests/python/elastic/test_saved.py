@@ -97,6 +97,22 @@ def test_the_session_stores_the_step_of_an_island_that_is_not_closed(later_steps
     assert all_equal(flat_parameters(layers), [trained])
 
 
+def test_a_resume_with_other_frozen_parameters_is_refused(tmp_path):
+    def resume(seed):
+        torch.manual_seed(seed)
+        layers, x = [nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4)], torch.ones(2, 4)
+        with atoll.join({"metrics_port": -1, "checkpoint_url": str(tmp_path)}) as session:
+            island = atoll.ElasticIsland(
+                session, layers, batch=lambda *_: (x, x), loss=nn.MSELoss()
+            )
+            island.train_step()
+            return island.step
+
+    assert [resume(0), resume(0)] == [1, 2]
+    with pytest.raises(MismatchError, match="other frozen parameters"):
+        resume(1)
+
+
 def nested():
     return nn.Sequential(nn.Embedding(8, 4), nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 8)))
 
