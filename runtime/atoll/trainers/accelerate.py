@@ -95,6 +95,8 @@ class IslandLoader:
         self._overrides, self._loops = Overrides(), 0
         self._loss: torch.Tensor | None = None
         self._resumed: dict[str, Any] | None = None
+        schedules = accelerator._schedulers
+        rounds.note_schedules(one.scheduler for one in schedules if one.step_with_optimizer)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
 

@@ -79,6 +79,7 @@ class AtollCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         trainer = _caller()["self"]
+        self.rounds.note_schedules([trainer.lr_scheduler])
         if hasattr(trainer, "_init_training_state"):
             Overrides().wrap(trainer, "_init_training_state", self._init_state)
 

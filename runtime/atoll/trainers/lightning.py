@@ -25,7 +25,7 @@ from atoll.errors import MisuseError
 from atoll.trainers.loaders import TrainerData, data_of, gathered, reseed
 from atoll.trainers.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
-from atoll.trainers.schedules import MovableSchedule, counts_steps
+from atoll.trainers.schedules import counts_steps
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -73,9 +73,14 @@ class AtollCallback(Callback):
         self._trainer: Any = None
         self._resumed: Mapping[str, Any] | None = None
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.rounds.note_schedules(config.scheduler for config in trainer.lr_scheduler_configs)
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         _check(trainer)
         rounds, configs = self.rounds, trainer.lr_scheduler_configs
+        if not pl_module.automatic_optimization:  # The module steps them when it likes.
+            configs = [config for config in configs if not counts_steps(config.scheduler)]
         # Lightning's handler would end the island in the middle of a round.
         if trainer._signal_connector._original_handlers.get(signal.SIGTERM) is signal.SIG_DFL:
             trainer._signal_connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
@@ -98,11 +103,13 @@ class AtollCallback(Callback):
             for loader in self._trainer.fit_loop._combined_loader.flattened:
                 reseed(loader, seed)
             iter(self._trainer.fit_loop._data_fetcher)  # Workers have drawn by the old seed.
-        for config in configs if pl_module.automatic_optimization else ():
+        batches = rounds.steps_done * trainer.accumulate_grad_batches
+        epoch = rounds.epoch if rounds.feeds else int(batches // trainer.num_training_batches)
+        for config in configs:
             if config.interval == "step":
                 rounds.catch_up(config.scheduler, rate=1 / config.frequency)
-            elif rounds.feeds and counts_steps(config.scheduler):
-                MovableSchedule(config.scheduler, 1 / config.frequency).move_to(rounds.epoch)
+            else:
+                rounds.move(config.scheduler, epoch, rate=1 / config.frequency)
         self._overrides.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
         self._overrides.wrap(trainer, "save_checkpoint", self._save)
         self._show_progress()

@@ -13,7 +13,7 @@ import contextlib
 import hashlib
 import logging
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
@@ -29,7 +29,7 @@ from atoll.data.sites.private import Private, options_of
 from atoll.session.graceful_shutdown import LeaveDecision
 from atoll.trainers import final_model
 from atoll.trainers.loaders import gathered
-from atoll.trainers.schedules import MovableSchedule, counts_steps
+from atoll.trainers.schedules import MovableSchedule, counts_steps, rates_of, set_rates
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,6 +77,7 @@ class TrainerRounds:
         self._session: Session | None = None
         self._steering: Steering | None = None
         self._shown = contextlib.ExitStack()
+        self._made: dict[object, MovableSchedule] = {}
         self.over = False
         """Whether the job's last round has ended, or this island has decided to leave."""
         self.moves_schedules = True
@@ -109,6 +110,14 @@ class TrainerRounds:
 
     # --- the start --------------------------------------------------------------------------------
 
+    def note_schedules(self, schedules: Iterable[object]) -> None:
+        """Records schedules as the script made them. Call it before a checkpoint is loaded, whose
+        schedules may be of a shorter run, or of steps that a rollback has undone."""
+        self._made = {
+            one: self._made.get(one) or MovableSchedule(one)
+            for one in filter(counts_steps, schedules)
+        }
+
     def begin(
         self,
         model: torch.nn.Module,
@@ -119,7 +128,7 @@ class TrainerRounds:
         epochs: float | None = None,
         max_steps: int | None = None,
         resumed: Mapping[str, Any] | None = None,
-        schedules: Iterable[object] = (),
+        schedules: Collection[object] = (),
     ) -> None:
         """Joins the job and loads its parameters into the model.
 
@@ -130,7 +139,8 @@ class TrainerRounds:
             epochs: The job's length in passes.
             max_steps: Ends a job of `epochs` early.
             resumed: The result of `state` in the trainer's checkpoint, or `{"position": its step}`.
-            schedules: The trainer's schedules. Joiners copy those that follow a metric.
+            schedules: The trainer's schedules. Joiners copy those that follow a metric. The others
+                are put back to their start, for `catch_up` or `move`.
 
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
@@ -145,10 +155,12 @@ class TrainerRounds:
         kept = [one for one in schedules if hasattr(one, "patience")]
         if kept and "keep" not in options:
             options["keep"] = {f"schedule {at}": one for at, one in enumerate(kept)}
+        self.note_schedules(schedules)
         self._session = atoll.join(self._settings)
         try:
             kind = self._method_class or _default_method(self._session)
             self._method = kind(self._session, model, optimizer, **options)
+            self._rewind_schedules(optimizer, follows_metric=bool(kept))
             data = self._why_not_fed(data) or data
             if isinstance(data, str):
                 self._begin_unfed(data)
@@ -157,6 +169,19 @@ class TrainerRounds:
         except BaseException as error:
             self.end(model, error)
             raise
+
+    def _rewind_schedules(self, optimizer: torch.optim.Optimizer, *, follows_metric: bool) -> None:
+        """Most schedules compute a rate from the one before, and would lower a restored rate a
+        second time. Rates that a metric has lowered cannot be computed again, so they stay."""
+        restored = rates_of(optimizer) if follows_metric else None
+        for schedule in self._made.values():
+            schedule.rewind()
+        self._restored_rates = restored if restored and restored != rates_of(optimizer) else None
+        self._put_back_rates()
+
+    def _put_back_rates(self) -> None:
+        if self._restored_rates:
+            set_rates(self.method.inner, self._restored_rates)
 
     def _why_not_fed(self, data: TrainerData | str) -> str:
         rounds = self.method.rounds
@@ -245,8 +270,20 @@ class TrainerRounds:
         `rate` steps for each.
         """
         if counts_steps(schedule):
-            self._schedules.append((MovableSchedule(schedule, rate), length or self._planned))
+            self._schedules.append((self._movable(schedule, rate), length or self._planned))
             self.look()
+            self._put_back_rates()
+
+    def move(self, schedule: object, step: int, *, rate: float = 1) -> None:
+        """Moves a schedule once, as `catch_up` would. The trainer advances it from there."""
+        if counts_steps(schedule):
+            self._movable(schedule, rate).move_to(step)
+            self._put_back_rates()
+
+    def _movable(self, schedule: object, rate: float) -> MovableSchedule:
+        movable = self._made.get(schedule) or MovableSchedule(schedule)
+        movable.rate = rate
+        return movable
 
     def look(self) -> None:
         """Updates `steps_done`, `total_steps` and the schedules."""

@@ -21,18 +21,32 @@ def counts_steps(schedule: object) -> bool:
     return isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
 
 
+def rates_of(optimizer: torch.optim.Optimizer) -> list[float]:
+    return [float(group["lr"]) for group in optimizer.param_groups]
+
+
+def set_rates(optimizer: torch.optim.Optimizer, rates: list[float]) -> None:
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
+
+
 class MovableSchedule:
     """Wraps a schedule of torch's that takes `rate` steps for each optimizer step."""
 
     def __init__(self, schedule: Any, rate: float = 1) -> None:
-        self._schedule, self._rate = schedule, rate
+        self._schedule, self.rate = schedule, rate
         self._first = self._latest = self._snapshot()
+
+    def rewind(self) -> None:
+        """Puts the schedule and its optimizer's rates back to where they were when wrapped."""
+        self._latest = self._first
+        self._load(self._first)
 
     def move_to(self, step: int) -> None:
         schedule = self._schedule
         # OneCycleLR raises if the trainer's next step takes it beyond its total.
-        last = getattr(schedule, "total_steps", math.inf) - math.ceil(self._rate)
-        target, count = int(min(step * self._rate + 1e-9, last)), count_of(schedule)
+        last = getattr(schedule, "total_steps", math.inf) - math.ceil(self.rate)
+        target, count = int(min(step * self.rate + 1e-9, last)), count_of(schedule)
         if target == count:
             return
         is_formula = type(schedule) is LambdaLR
@@ -49,12 +63,13 @@ class MovableSchedule:
 
     def _snapshot(self) -> tuple[int, Any, list[float]]:
         schedule = self._schedule
-        rates = [float(group["lr"]) for group in schedule.optimizer.param_groups]
         state = None if type(schedule) is LambdaLR else copy.deepcopy(schedule.state_dict())
-        return count_of(schedule), state, rates
+        return count_of(schedule), state, rates_of(schedule.optimizer)
 
     def _load(self, snapshot: tuple[int, Any, list[float]]) -> None:
-        _, state, rates = snapshot
-        self._schedule.load_state_dict(copy.deepcopy(state))
-        for group, rate in zip(self._schedule.optimizer.param_groups, rates, strict=True):
-            group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
+        count, state, rates = snapshot
+        if state is None:
+            self._schedule.last_epoch = count
+        else:
+            self._schedule.load_state_dict(copy.deepcopy(state))
+        set_rates(self._schedule.optimizer, rates)

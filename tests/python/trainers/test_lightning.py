@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.optim import lr_scheduler as schedules
 from trainer_job import EXAMPLES, load, needs
 
 import atoll
@@ -52,3 +53,63 @@ def test_one_island_trains_and_validates_as_plain_lightning_does(arguments):
         trainer.fit(module := Module(), DataLoader(data, 4), DataLoader(data, 40))
         module.validation_step(data[:])
     assert logs[1] == pytest.approx(logs[0], rel=1e-4)
+
+
+def rates_in(folder, make, *, epochs, stops_at=-1, resume=None, is_plain=False):
+    """Trains 10 steps an epoch with the schedules of `make`, and returns each step's rate."""
+    import lightning.pytorch as pl
+    from torch.utils.data import DataLoader, TensorDataset
+
+    from atoll.trainers.lightning import AtollCallback
+
+    class Module(load(SCRIPT).Regression):
+        def on_train_batch_start(self, *_):
+            rates[self.global_step] = self.trainer.optimizers[0].param_groups[0]["lr"]
+            self.trainer.should_stop |= self.global_step + 1 == stops_at
+            self.log("flat", 1.0, on_epoch=True, on_step=False)
+
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            return [optimizer], make(optimizer, epochs)
+
+    rates, data = {}, TensorDataset(torch.ones(40, 2), torch.ones(40, 1))
+    settings = {"checkpoint_url": str(folder / "run"), "checkpoint_every": 1, "checkpoint_keep": 9}
+    callbacks = [] if is_plain else [AtollCallback(sync_every=5, settings=settings)]
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+    trainer = pl.Trainer(accelerator="cpu", max_epochs=epochs, callbacks=callbacks, **quiet)
+    trainer.fit(Module(), DataLoader(data, 4), ckpt_path=resume and folder / resume)
+    trainer.save_checkpoint(folder / "last.ckpt")
+    return rates
+
+
+def cosine_by_step(optimizer, epochs):
+    return [{"scheduler": schedules.CosineAnnealingLR(optimizer, 10 * epochs), "interval": "step"}]
+
+
+def cosine_by_epoch(optimizer, epochs):
+    return [schedules.CosineAnnealingLR(optimizer, epochs)]
+
+
+def warm_up_and_plateau(optimizer, epochs):
+    return [
+        {"scheduler": schedules.LinearLR(optimizer, 0.1, total_iters=5), "interval": "step"},
+        {"scheduler": schedules.ReduceLROnPlateau(optimizer, patience=0), "monitor": "flat"},
+    ]
+
+
+@pytest.mark.parametrize("resume", [None, "last.ckpt"])
+@pytest.mark.parametrize(
+    ("make", "first"),
+    [
+        (cosine_by_step, {"epochs": 3, "stops_at": 15}),
+        (cosine_by_step, {"epochs": 2}),
+        (cosine_by_epoch, {"epochs": 2}),
+        (warm_up_and_plateau, {"epochs": 2}),
+    ],
+)
+def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make, first, resume):
+    """These schedules compute a rate from the one before, which the checkpoints have too."""
+    before = rates_in(tmp_path, make, **first)
+    after = rates_in(tmp_path, make, epochs=3, resume=resume)
+    unbroken = rates_in(tmp_path, make, epochs=3, is_plain=True)
+    assert after == pytest.approx({step: unbroken[step] for step in range(len(before), 30)})
