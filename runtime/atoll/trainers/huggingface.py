@@ -164,10 +164,11 @@ class AtollCallback(TrainerCallback):
     # --- around the trainer's methods -------------------------------------------------------------
 
     def _init_state(self, init: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
-        """Leaves a resumed trainer an epoch to run. A small site takes more steps than it plans."""
+        """Leaves a resumed trainer an epoch to run. A small site takes more steps than it plans,
+        and a rollback may have undone those of its checkpoint."""
         epochs, batches = init(*args, **kwargs)
         trainer = _caller()["self"]
-        if self in trainer.callback_handler.callbacks and trainer.args.max_steps <= 0:
+        if self in trainer.callback_handler.callbacks:
             epochs = min(epochs, trainer.state.num_train_epochs - 1)
         return epochs, batches
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import signal
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -75,6 +76,8 @@ class AtollCallback(Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.rounds.note_schedules(config.scheduler for config in trainer.lr_scheduler_configs)
+        if self._resumed:
+            self._overrides.wrap(trainer.fit_loop, "run", partial(_run_resumed, trainer.fit_loop))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         _check(trainer)
@@ -223,10 +226,7 @@ class AtollCallback(Callback):
     def _show_progress(self) -> None:
         trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
         self._steps = rounds.steps_done
-        if jump := self._steps - trainer.global_step:
-            loop._batches_that_stepped += jump  # Loggers count by it.
-            loop.automatic_optimization.optim_progress.optimizer.step.total.completed = self._steps
-            loop.manual_optimization.optim_step_progress.total.completed = self._steps
+        _set_step(loop, self._steps)
         is_stale = rounds.feeds and self._counted_in != rounds.method.running
         if is_stale and rounds.epoch == trainer.current_epoch:
             self._count_batches(loop.batch_progress.current.ready)
@@ -277,6 +277,23 @@ class _Fetcher(_DataFetcher):
 
     def __next__(self) -> tuple[Any, int, int]:
         return next(self._batches), 0, 0
+
+
+def _run_resumed(loop: Any, run: Callable[[], None]) -> None:
+    """Lightning would end at once if its checkpoint looks complete, but only the job knows: a
+    rollback may have undone its steps. `on_train_start` sets the job's progress."""
+    if 0 <= loop.max_steps <= loop.epoch_loop.global_step:
+        _set_step(loop.epoch_loop, 0)
+    if 0 <= loop.max_epochs <= (epochs := loop.epoch_progress.current).processed:
+        epochs.ready = epochs.started = epochs.processed = epochs.completed = 0
+    run()
+
+
+def _set_step(loop: Any, step: int) -> None:
+    if jump := step - loop.global_step:
+        loop._batches_that_stepped += jump  # Loggers count by it.
+        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
+        loop.manual_optimization.optim_step_progress.total.completed = step
 
 
 def _check(trainer: Trainer) -> None:

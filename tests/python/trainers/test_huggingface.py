@@ -166,3 +166,16 @@ def test_new_jobs_get_auto_and_stored_ones_keep_their_method(tmp_path, first, ki
     trained(tmp_path, callback_of(*first, settings=settings), num_train_epochs=1)
     trained(tmp_path, callback := callback_of(settings=settings), num_train_epochs=2)
     assert (type(callback.rounds.method), callback.rounds.method.steps_taken) == (kind, 10)
+
+
+@pytest.mark.parametrize("length", [{"max_steps": 20}, {"num_train_epochs": 2}])
+def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
+    from atoll_launcher.main import main
+
+    run = str(tmp_path / "run")
+    settings = {"checkpoint_url": run, "checkpoint_every": 1, "checkpoint_keep": 9}
+    trained(tmp_path, callback_of(sync_every=5, settings=settings), **length)
+    assert main(["rollback", run, "--to", "1"]) == 0
+    callback = callback_of(sync_every=5, settings=settings)
+    trainer = trained(tmp_path, callback, resume="checkpoint-20", **length)
+    assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (20, 15)

@@ -55,7 +55,7 @@ def test_one_island_trains_and_validates_as_plain_lightning_does(arguments):
     assert logs[1] == pytest.approx(logs[0], rel=1e-4)
 
 
-def rates_in(folder, make, *, epochs, stops_at=-1, resume=None, is_plain=False):
+def rates_in(folder, make, *, epochs, stops_at=-1, resume=None, is_plain=False, **limits):
     """Trains 10 steps an epoch with the schedules of `make`, and returns each step's rate."""
     import lightning.pytorch as pl
     from torch.utils.data import DataLoader, TensorDataset
@@ -76,7 +76,9 @@ def rates_in(folder, make, *, epochs, stops_at=-1, resume=None, is_plain=False):
     settings = {"checkpoint_url": str(folder / "run"), "checkpoint_every": 1, "checkpoint_keep": 9}
     callbacks = [] if is_plain else [AtollCallback(sync_every=5, settings=settings)]
     quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
-    trainer = pl.Trainer(accelerator="cpu", max_epochs=epochs, callbacks=callbacks, **quiet)
+    trainer = pl.Trainer(
+        accelerator="cpu", max_epochs=epochs, callbacks=callbacks, **quiet | limits
+    )
     trainer.fit(Module(), DataLoader(data, 4), ckpt_path=resume and folder / resume)
     trainer.save_checkpoint(folder / "last.ckpt")
     return rates
@@ -104,7 +106,7 @@ def warm_up_and_plateau(optimizer, epochs):
         (cosine_by_step, {"epochs": 3, "stops_at": 15}),
         (cosine_by_step, {"epochs": 2}),
         (cosine_by_epoch, {"epochs": 2}),
-        (warm_up_and_plateau, {"epochs": 2}),
+        (warm_up_and_plateau, {"epochs": 3, "stops_at": 25}),
     ],
 )
 def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make, first, resume):
@@ -113,3 +115,14 @@ def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make
     after = rates_in(tmp_path, make, epochs=3, resume=resume)
     unbroken = rates_in(tmp_path, make, epochs=3, is_plain=True)
     assert after == pytest.approx({step: unbroken[step] for step in range(len(before), 30)})
+
+
+@pytest.mark.parametrize("length", [{"epochs": 2}, {"epochs": 3, "max_steps": 20}])
+def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
+    from atoll_launcher.main import main
+
+    before = rates_in(tmp_path, cosine_by_step, **length)
+    assert main(["rollback", str(tmp_path / "run"), "--to", "1"]) == 0
+    after = rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length)
+    assert after == pytest.approx({step: before[step] for step in range(5, 20)})
+    assert rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length) == {}
