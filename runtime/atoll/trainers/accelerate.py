@@ -128,9 +128,21 @@ class IslandLoader:
             self.close()
 
     def close(self) -> None:
-        """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent."""
+        """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent.
+
+        Raises MisuseError if the script has only seen epochs that the job had completed before.
+        """
+        rounds = self.rounds
         self._overrides.close()
-        self.rounds.end(self._model)
+        if rounds.is_training and not rounds.over and self._loops <= self._epochs_before:
+            error = MisuseError(
+                f"the script stops in epoch {self._loops}, and the job is in epoch "
+                f"{self._epochs_before + 1}. Completed epochs give no batch, so they look like no "
+                "progress; evaluate and stop only after an epoch that gave batches"
+            )
+            rounds.end(self._model, error)
+            raise error
+        rounds.end(self._model)
 
     def _begin(self) -> None:
         accelerator, rounds = self._accelerator, self.rounds
@@ -147,6 +159,7 @@ class IslandLoader:
             resumed=self._resumed,
             schedules=[one.scheduler for one in schedules],
         )
+        self._epochs_before = rounds.epoch if self._epochs else 0
         if not rounds.feeds:
             reseed(self._loader, rounds.seed(self._seed))
         for one in schedules:

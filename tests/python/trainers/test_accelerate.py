@@ -1,8 +1,12 @@
 """The example with Accelerate, as a user runs it: two islands, and one that dies."""
 
+import pytest
+import torch
+from torch.utils.data import DataLoader
 from trainer_job import EXAMPLES, needs
 
 from atoll.data.journal import audit, read
+from atoll.errors import MisuseError
 
 SCRIPT = EXAMPLES / "train_accelerate.py"
 
@@ -20,3 +24,28 @@ def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
     job = start(SCRIPT, "--rounds", "100", options="--max-restarts 0")
     job.check_survives_a_kill(rounds=100)
     assert audit(read(job.folder), samples=4096, passes=1).problems == ()
+
+
+def test_a_stop_among_the_epochs_that_the_job_has_done_is_refused(tmp_path):
+    """A restarted script sees no progress in them, and its early stopping would end the job."""
+    from accelerate import Accelerator
+
+    from atoll.trainers.accelerate import on_island
+
+    def train(epochs, *, stops_after):
+        accelerator, model = Accelerator(cpu=True), torch.nn.Linear(1, 1)
+        optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(torch.ones(4, 1))
+        parts = accelerator.prepare(model, optimizer, loader)
+        settings = {"checkpoint_url": str(tmp_path)}
+        loader = on_island(accelerator, *parts, epochs=epochs, settings=settings)
+        for _ in range(stops_after):
+            for batch in loader:
+                accelerator.backward(parts[0](batch).sum())
+                parts[1].step()
+        accelerator.end_training()
+        return loader.rounds.steps_done
+
+    assert train(3, stops_after=3) == 12
+    with pytest.raises(MisuseError, match="in epoch 2, and the job is in epoch 4"):
+        train(6, stops_after=2)
+    assert train(6, stops_after=4) == 16
