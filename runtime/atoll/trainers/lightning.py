@@ -10,6 +10,7 @@ Thread: the user's.
 
 from __future__ import annotations
 
+import logging
 import math
 import signal
 from collections.abc import Callable, Iterator, Mapping
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
     from atoll.data.sites.private import Private
     from atoll.methods.method import Method
+
+logger = logging.getLogger(__name__)
 
 
 class AtollCallback(Callback):
@@ -74,8 +77,16 @@ class AtollCallback(Callback):
         self._trainer: Any = None
         self._resumed: Mapping[str, Any] | None = None
 
-    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+    def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         self.rounds.note_schedules(config.scheduler for config in trainer.lr_scheduler_configs)
+        for name in _averaging(trainer):
+            # It must come later, because it replaces the job's last model.
+            trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
+            logger.warning(
+                "%s averages this island's weights since its start, outside the job's checkpoints. "
+                "atoll export gives the last weights; save the average with the trainer",
+                name,
+            )
         if self._resumed:
             self._overrides.wrap(trainer.fit_loop, "run", partial(_run_resumed, trainer.fit_loop))
 
@@ -294,6 +305,13 @@ def _set_step(loop: Any, step: int) -> None:
         loop._batches_that_stepped += jump  # Loggers count by it.
         loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
         loop.manual_optimization.optim_step_progress.total.completed = step
+
+
+def _averaging(trainer: Any) -> list[str]:
+    """Names the callbacks that average weights. Older releases lack `WeightAveraging`."""
+    kinds = {"WeightAveraging", "StochasticWeightAveraging"}
+    classes = map(type, trainer.callbacks)
+    return [one.__name__ for one in classes if kinds & {base.__name__ for base in one.__mro__}]
 
 
 def _check(trainer: Trainer) -> None:

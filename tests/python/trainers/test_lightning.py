@@ -126,3 +126,21 @@ def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     after = rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length)
     assert after == pytest.approx({step: before[step] for step in range(5, 20)})
     assert rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length) == {}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_model_ends_with_averaged_weights_and_a_warning_says_where(order, caplog):
+    import lightning.pytorch as pl
+    from torch.utils.data import DataLoader, TensorDataset
+
+    from atoll.trainers.lightning import AtollCallback
+
+    data, ends = TensorDataset(torch.ones(40, 2), torch.ones(40, 1)), []
+    for island in ([], [AtollCallback(atoll.LocalSGD, sync_every=4)]):
+        torch.manual_seed(0)
+        callbacks = [pl.callbacks.EMAWeightAveraging(decay=0.9), *island][::order]
+        trainer = pl.Trainer(accelerator="cpu", barebones=True, callbacks=callbacks, max_epochs=1)
+        trainer.fit(module := load(SCRIPT).Regression(), DataLoader(data, 4))
+        ends.append(torch.nn.utils.parameters_to_vector(module.parameters()))
+    torch.testing.assert_close(*ends)
+    assert "atoll export gives the last weights" in caplog.text
