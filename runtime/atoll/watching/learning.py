@@ -37,6 +37,8 @@ class Learning:
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         if event.kind == "round":
             self._job.add(event.round, event.loss, unix_s)
+        elif event.kind == "steered" and event.message.startswith("rollback "):
+            self._job.go_back(event.round)
         elif event.kind == "outlier":
             others = [incident for incident in self._outliers if incident.island != event.island]
             latest = Incident(at_s=unix_s, text=event.message, island=event.island)

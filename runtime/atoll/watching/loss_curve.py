@@ -57,8 +57,7 @@ class Curve:
         """Adds a point. An earlier round than the last means that the job has gone back."""
         if not math.isfinite(loss) or (self.points and self.points[-1].round == round_):
             return
-        while self.points and self.points[-1].round >= round_:
-            self.points.pop()
+        self.go_back(round_ - 1)
         self.points.append(LossPoint(round_, loss, unix_s))
         if len(self.points) > MAX_POINTS:
             # Keep the points that lead to a rise, or a long one would come to look normal.
@@ -66,6 +65,11 @@ class Curve:
             first = 1 if rise is None else self.points.index(rise.began) + BLOCK
             first = first if first < MAX_POINTS // 2 else 1
             del self.points[first : first + MAX_POINTS // 2 - SETTLED_POINTS : 2]
+
+    def go_back(self, round_: int) -> None:
+        """Drops the points after a round."""
+        while self.points and self.points[-1].round > round_:
+            self.points.pop()
 
 
 def rise_of(points: Sequence[LossPoint]) -> Rise | None:

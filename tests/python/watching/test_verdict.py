@@ -271,3 +271,16 @@ def test_a_joiners_empty_round_does_not_make_the_others_look_slow():
     joiner = Report(round=20, round_s=0.08, sync_s=0.07)
     assert compute_and_wait_s(joiner) == (0, 0)
     assert compute_and_wait_s(replace(joiner, tokens=5)) == pytest.approx((0.01, 0.07))
+
+
+def test_a_rollback_ends_the_alarm_about_the_losses_that_it_undoes():
+    health = Health()
+    for round_ in range(1, 31):
+        loss = 1 + 4 / round_ if round_ < 24 else 30.0
+        health.record_event(event("round", round=round_, loss=loss), NOW_S + round_)
+    health.record_event(event("steered", round=16, message="set lr_scale=1, by me"), NOW_S + 31)
+    health.observe(status("a", "b", round=30), NOW_S + 31)
+    assert health.verdict.headline.startswith("The loss jumped in round 24")
+    health.record_event(event("steered", round=16, message="rollback to=16, by me"), NOW_S + 32)
+    health.observe(status("a", "b", round=30), NOW_S + 33)
+    assert health.verdict.headline.startswith("Healthy")
