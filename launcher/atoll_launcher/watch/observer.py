@@ -301,7 +301,7 @@ class Observer:
         self._latest: pb.StatusReply | None = None
         self._status_requested_s = -FRESH_S
         self._is_default_job: dict[str, bool] = {}  # by address
-        self._verdict_key: tuple[str, ...] = ()  # of the last verdict event
+        self._verdict_key: tuple[object, ...] = ()  # of the last verdict event
         self.departures: dict[str, str] = {}
         """When and why each departed island left."""
         self.verdict: LocalVerdict | None = None
@@ -406,9 +406,9 @@ class Observer:
         self._announce(verdict, status.verdict.level, now_s)
 
     def _announce(self, verdict: LocalVerdict, level: str, now_s: float) -> None:
-        if self._verdict_key == verdict.key:
+        if self._verdict_key == (key := (*verdict.key, *verdict.waits)):
             return
-        self._verdict_key = verdict.key
+        self._verdict_key = key
         fields: dict[str, Value] = {
             "level": level,
             "headline": verdict.head.text,

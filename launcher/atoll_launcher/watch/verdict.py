@@ -34,6 +34,8 @@ class LocalVerdict:
     also: tuple[VerdictLine, ...] = ()
     stands_still: bool = False
     key: tuple[str, ...] = ()
+    waits: tuple[tuple[str, float], ...] = ()
+    """Tells one wait for more islands from the next, which may follow before the next status."""
     is_well: bool = True
     is_training: bool = False
     hanging: frozenset[str] = frozenset()
@@ -77,6 +79,7 @@ def localize_verdict(
         also=tuple(finding for finding in findings if finding.text != head.text),
         stands_still=verdict.stands_still,
         key=(verdict.stage, *problems),
+        waits=tuple((one.text, one.since_s) for one in verdict.findings if one.kind == "floor"),
         is_well=is_well,
         is_training=verdict.stage == "training",
         hanging=frozenset(hanging_islands(verdict)),

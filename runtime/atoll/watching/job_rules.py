@@ -102,9 +102,10 @@ def checkpoints(facts: JobFacts) -> Iterator[Finding]:
 def below_floor(facts: JobFacts) -> Iterator[Finding]:
     """Reports that the job waits because it has too few members."""
     works = [island.work for island in facts.members if island.work.startswith(BELOW_FLOOR)]
-    if works:
-        # The count in the text is as old as the island's last heartbeat.
-        wanted = works[0].rpartition(" of ")[2]
+    # The text is as old as the island's last heartbeat.
+    wanted = works[0].rpartition(" of ")[2] if works else ""
+    least = wanted.partition(" ")[0]
+    if least.isdecimal() and len(facts.members) < int(least):
         yield Finding(
             kind="floor",
             level=Level.ALARM,

@@ -284,3 +284,10 @@ def test_a_rollback_ends_the_alarm_about_the_losses_that_it_undoes():
     health.record_event(event("steered", round=16, message="rollback to=16, by me"), NOW_S + 32)
     health.observe(status("a", "b", round=30), NOW_S + 33)
     assert health.verdict.headline.startswith("Healthy")
+
+
+def test_a_job_that_has_enough_members_again_does_not_wait_for_more():
+    """The islands' heartbeats say so for a moment longer."""
+    islands = tuple(island(at, work="waiting for more islands: 2 of 3 are here") for at in range(3))
+    assert verdict(replace(WELL, islands=islands[:2])).level is Level.ALARM
+    assert verdict(replace(WELL, islands=islands)).level is Level.WELL

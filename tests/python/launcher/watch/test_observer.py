@@ -12,7 +12,7 @@ import pytest
 
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.islands.job import metrics_url
-from atoll_launcher.watch.observer import departure_name, fetch_history, job_event
+from atoll_launcher.watch.observer import Observer, departure_name, fetch_history, job_event
 from atoll_launcher.watch.plain import plain_line
 from fake_coordinator import FakeCoordinator
 
@@ -221,3 +221,15 @@ def test_the_last_island_of_a_finishing_job_does_not_train_alone():
         for reason in (pb.DEPARTURE_UNSPECIFIED, pb.DEPARTURE_FINISHED)
     ]
     assert lines == ["island-0 trains alone", None]
+
+
+def test_each_wait_for_more_islands_is_announced_once():
+    """A joiner lets a round or two through, and no status may show the job healthy meanwhile."""
+    events = []
+    observer = Observer("127.0.0.1:1", events.append, lambda status: None)
+    for here, since_s in ((1, 5.0), (1, 5.0), (2, 5.0), (2, 9.0), (2, 9.0)):
+        text = f"The job is waiting for more islands: {here} of 3 are here"
+        finding = {"kind": "floor", "level": "alarm", "text": text, "since_s": since_s}
+        verdict = {"level": "alarm", "headline": text, "stage": "training", "findings": [finding]}
+        observer._update_verdict(pb.StatusReply(round=3, verdict=verdict), 10.0)
+    assert [event.text("headline").split(": ")[1][0] for event in events] == ["1", "2", "2"]
