@@ -516,7 +516,7 @@ class Rounds:
     def rounds_due(self) -> int:
         """Estimates the job's total number of rounds; 0 if unknown."""
         progress, last = self.pilot.progress, self.session.progress.limits.rounds
-        if progress.total_steps is None:
+        if progress.total_steps is None or (self.pilot.is_measuring and last is None):
             return 0
         due = self.round + math.ceil((progress.total_steps - progress.steps) / self.sync_every)
         return max(self.round, min(due, last or due))

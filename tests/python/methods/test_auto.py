@@ -284,3 +284,13 @@ def test_bad_arguments_are_named(options):
     model = Model()
     with pytest.raises(MisuseError, match=next(iter(options))):
         atoll.Auto(None, model, torch.optim.SGD(model.parameters()), **options)
+
+
+def test_the_first_short_rounds_give_no_estimate_of_all_rounds():
+    model, due = Model(), {}
+    with atoll.join({"metrics_port": -1}) as session:
+        outer = atoll.Auto(session, model, torch.optim.SGD(model.parameters(), 0.01))
+        for _ in session.batches(range(999), batch_size=1, steps=900):
+            outer.step()
+            due[outer.round] = outer.rounds.rounds_due
+    assert due[1] == due[4] == 0 < due[12] < 200

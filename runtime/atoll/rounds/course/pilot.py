@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from atoll.rounds.job_state import JobState
     from atoll.rounds.work import Tally
 
+_MEASURING_ROUNDS = 8
+"""A policy begins with single steps, and has timed the exchanges after this many rounds."""
+
 
 class Pilot:
     """Connects `JobState.course` to the round engine, or to a replica's steps."""
@@ -78,6 +81,11 @@ class Pilot:
     def changed(self) -> Settings:
         """The running round's settings that replace the script's."""
         return self._course.plan_of(self._running).changed
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether a policy's rounds are still too short to say anything about later ones."""
+        return self._policy is not None and self._round < _MEASURING_ROUNDS
 
     @property
     def progress(self) -> Progress:
