@@ -26,6 +26,7 @@ from atoll.data.batches import Limits
 from atoll.data.shards.source import Shards
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
+from atoll.rounds.keeping.following import schedules_in
 from atoll.session.graceful_shutdown import LeaveDecision
 from atoll.trainers import final_model
 from atoll.trainers.loaders import gathered
@@ -140,7 +141,7 @@ class TrainerRounds:
             max_steps: Ends a job of `epochs` early.
             resumed: The result of `state` in the trainer's checkpoint, or `{"position": its step}`.
             schedules: The trainer's schedules. Joiners copy those that follow a metric. The others
-                are put back to their start, for `catch_up` or `move`.
+                are put back to their start for `catch_up` or `move`, unless `keep=` names them.
 
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
@@ -155,7 +156,8 @@ class TrainerRounds:
         kept = [one for one in schedules if hasattr(one, "patience")]
         if kept and "keep" not in options:
             options["keep"] = {f"schedule {at}": one for at, one in enumerate(kept)}
-        self.note_schedules(schedules)
+        named = schedules_in(options.get("keep") or {})
+        self.note_schedules(one for one in schedules if one not in named)
         self._session = atoll.join(self._settings)
         try:
             kind = self._method_class or _default_method(self._session)

@@ -49,3 +49,23 @@ def test_a_stop_among_the_epochs_that_the_job_has_done_is_refused(tmp_path):
     with pytest.raises(MisuseError, match="in epoch 2, and the job is in epoch 4"):
         train(6, stops_after=2)
     assert train(6, stops_after=4) == 16
+
+
+def test_a_kept_schedule_that_the_script_steps_resumes_where_it_was(tmp_path):
+    from accelerate import Accelerator
+
+    from atoll.trainers.accelerate import on_island
+
+    rates = []
+    for steps in (4, 8):
+        accelerator = Accelerator(cpu=True, step_scheduler_with_optimizer=False)
+        optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 1.0)
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        *parts, _ = accelerator.prepare(model, optimizer, DataLoader(torch.ones(9, 1)), schedule)
+        options = {"keep": {"schedule": schedule}, "settings": {"checkpoint_url": str(tmp_path)}}
+        for batch in on_island(accelerator, *parts, steps=steps, sync_every=2, **options):
+            rates.append(optimizer.param_groups[0]["lr"])
+            accelerator.backward(model(batch).sum())
+            schedule.step()
+            parts[1].step()
+    assert rates == [0.5**step for step in range(8)]
