@@ -62,7 +62,7 @@ class AtollCallback(TrainerCallback):
 
         Args:
             method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `rounds`
-                or `options`.
+                or `options`, unless one of those is only Auto's.
             rounds: Ends the job after this many rounds, if the trainer's end comes later.
             private: Whether each site has its own data, as in `Session.batches`. By default that is
                 told from the content, with a warning if it differs.

@@ -48,6 +48,8 @@ _END = RoundBegins(-1)
 _ENDLESS = 1 << 20
 """The passes of a job that only `rounds` or early stopping ends."""
 
+_ONLY_AUTO = {"budget", "fragments", "inner_gain", "replay"}
+
 _UNDECLARED = Private(wait_s=60.0)
 """A script that does not know of sites waits only as long as a restart on the spot takes."""
 
@@ -68,7 +70,7 @@ class TrainerRounds:
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
         if method is None and (rounds is not None or options):
-            method = atoll.Auto if "budget" in options else atoll.DiLoCo
+            method = atoll.Auto if options.keys() & _ONLY_AUTO else atoll.DiLoCo
         self.chooses = method in (None, atoll.Auto)
         """Whether the script leaves it to atoll when to exchange."""
         self._method_class = method

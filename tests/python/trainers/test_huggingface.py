@@ -179,3 +179,9 @@ def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     callback = callback_of(sync_every=5, settings=settings)
     trainer = trained(tmp_path, callback, resume="checkpoint-20", **length)
     assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (20, 15)
+
+
+@pytest.mark.parametrize("options", [{"fragments": 4}, {"inner_gain": 1}])
+def test_an_argument_that_only_auto_has_means_auto(tmp_path, options):
+    trained(tmp_path, callback := callback_of(**options), max_steps=3)
+    assert type(callback.rounds.method) is atoll.Auto
