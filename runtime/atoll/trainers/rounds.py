@@ -26,11 +26,11 @@ from atoll.data.batches import Limits
 from atoll.data.shards.source import Shards
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
-from atoll.rounds.keeping.following import schedules_in
+from atoll.rounds.keeping.following import rates_of, schedules_in, set_rates
 from atoll.session.graceful_shutdown import LeaveDecision
 from atoll.trainers import final_model
 from atoll.trainers.loaders import gathered
-from atoll.trainers.schedules import MovableSchedule, counts_steps, rates_of, set_rates
+from atoll.trainers.schedules import MovableSchedule, counts_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -156,8 +156,10 @@ class TrainerRounds:
         """The job's length with the islands that it began with; 0 if unknown."""
         options = {"resume_from": resumed} | self._options if resumed else dict(self._options)
         kept = [one for one in schedules if hasattr(one, "patience")]
-        if kept and "keep" not in options:
-            options["keep"] = {f"schedule {at}": one for at, one in enumerate(kept)}
+        given = dict(options.get("keep") or {})
+        own = {id(getattr(one, "scheduler", one)) for one in given.values()}
+        if more := {f"schedule {at}": one for at, one in enumerate(kept) if id(one) not in own}:
+            options["keep"] = more | given
         named = schedules_in(options.get("keep") or {})
         self.note_schedules(one for one in schedules if one not in named)
         self._session = atoll.join(self._settings)

@@ -10,24 +10,14 @@ import math
 import warnings
 from typing import Any
 
-import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
-from atoll.rounds.keeping.following import count_of
+from atoll.rounds.keeping.following import count_of, rates_of, set_rates
 
 
 def counts_steps(schedule: object) -> bool:
     """Returns whether a schedule is a function of its step, and not of a metric."""
     return isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
-
-
-def rates_of(optimizer: torch.optim.Optimizer) -> list[float]:
-    return [float(group["lr"]) for group in optimizer.param_groups]
-
-
-def set_rates(optimizer: torch.optim.Optimizer, rates: list[float]) -> None:
-    for group, rate in zip(optimizer.param_groups, rates, strict=True):
-        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
 
 
 class MovableSchedule:

@@ -69,3 +69,24 @@ def test_a_kept_schedule_that_the_script_steps_resumes_where_it_was(tmp_path):
             schedule.step()
             parts[1].step()
     assert rates == [0.5**step for step in range(8)]
+
+
+def test_a_plateau_is_kept_beside_the_scripts_own_objects(tmp_path):
+    from accelerate import Accelerator
+
+    from atoll.trainers.accelerate import on_island
+
+    for steps in (4, 8):
+        accelerator = Accelerator(cpu=True, step_scheduler_with_optimizer=False)
+        optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 1.0)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=100)
+        *parts, _ = accelerator.prepare(model, optimizer, DataLoader(torch.ones(9, 1)), plateau)
+        options = {
+            "keep": {"rng": torch.Generator()},
+            "settings": {"checkpoint_url": str(tmp_path)},
+        }
+        for batch in on_island(accelerator, *parts, steps=steps, sync_every=2, **options):
+            accelerator.backward(model(batch).sum())
+            plateau.step(1.0)
+            parts[1].step()
+    assert plateau.num_bad_epochs == 7

@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 _STEPS_OBSERVED = 2
@@ -61,3 +62,12 @@ def count_of(schedule: Any) -> int:
     """Returns a schedule's steps. ChainedScheduler leaves the counting to its parts."""
     counting = schedule if hasattr(schedule, "last_epoch") else schedule._schedulers[0]
     return int(counting.last_epoch)
+
+
+def rates_of(optimizer: torch.optim.Optimizer) -> list[float]:
+    return [float(group["lr"]) for group in optimizer.param_groups]
+
+
+def set_rates(optimizer: torch.optim.Optimizer, rates: list[float]) -> None:
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate

@@ -19,6 +19,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, SequentialLR
 
+from atoll.rounds.keeping.following import set_rates
+
 logger = logging.getLogger(__name__)
 
 _KEEP_IT = 'make it before the method and pass keep={"schedule": schedule}'
@@ -79,8 +81,7 @@ class UnkeptSchedule:
         part, own_step = _part_at(schedule, step)
         schedule.last_epoch, part.last_epoch = step, own_step
         schedule._last_lr = part._last_lr = rates
-        for group, rate in zip(self._inner.param_groups, rates, strict=True):
-            group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
+        set_rates(self._inner, rates)
         return True
 
     def _finish(self, schedule: object, outcome: str) -> None:
