@@ -116,7 +116,8 @@ class Method:
         self.rounds.step(loss)
 
     def finish(self) -> None:
-        """Waits for the exchanges in flight and applies them. `Session.batches` calls it last."""
+        """Waits for the exchanges in flight and applies them. `Auto` also exchanges the steps of an
+        unfinished round. `Session.batches` calls it last, unless the loop ends by `break`."""
         self.rounds.finish()
 
     @property

@@ -131,6 +131,7 @@ class Rounds:
         self.just_synced = False
         self._synced_between_steps = False
         self.stood_in = 0
+        self._finished_at = 0  # this process's steps at the last `finish`
         self._answer: Answer | None = None
         schedule.open(self)
 
@@ -343,6 +344,9 @@ class Rounds:
 
     def finish(self) -> None:
         """Ends a run or a pass, with one more round if that is needed, and halts."""
+        if self.pilot.wants_round_ended():
+            self.end_round()
+        self._finished_at = self.tally.steps
         self.schedule.finish()
         last = self.round + (self.exchange.wants_last_round() or self.pilot.wants_last_round())
         while self.round < last:
@@ -500,6 +504,13 @@ class Rounds:
     @property
     def steps_taken(self) -> int:
         return self.tally.steps
+
+    @property
+    def unfinished_steps(self) -> int:
+        """The steps that are in no committed round, and that `finish` would still exchange."""
+        if self.pilot.stopwatch is None or self.tally.steps == self._finished_at:
+            return 0
+        return self.pilot.position.steps - self.pilot.progress.steps
 
     @property
     def script_steps(self) -> int:

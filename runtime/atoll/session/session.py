@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 import sys
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
     from atoll.data.sites.private import Private
     from atoll.membership.messages import PeerId
     from atoll.state.transfer import Fetched
+
+logger = logging.getLogger(__name__)
 
 _SAVING_IN_VIEW_S = 60.0
 """A finished island stays in the view this long to store its last round. Others may be waiting."""
@@ -497,6 +500,13 @@ class Session(Connection):
         is_live = self._client.membership().ended is None
         is_asked = isinstance(error, errors.SessionClosed | KeyboardInterrupt)
         is_asked |= isinstance(error, errors.Expelled) and error.reason == Departure.REGROUPED.value
+        has_ended_loop = is_live and is_success(error) and not self.leaving and self.shard == 0
+        if has_ended_loop and (steps := getattr(self._method, "unfinished_steps", 0)):
+            logger.warning(
+                "the stored model lacks this island's last %d steps, which were not exchanged; "
+                "call outer.finish() after a loop that ends by break or has no session.batches",
+                steps,
+            )
         if is_success(error) or is_asked:
             self._checkpoints.save(is_interrupted=is_asked or not is_live)
         if is_live:

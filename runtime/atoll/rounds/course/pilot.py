@@ -138,6 +138,13 @@ class Pilot:
         reaches_limit = plan.reach is not None and fraction_of(plan.reach, self._limit()) >= 1
         return reaches_limit or round_ + 1 == last or not plan.changed.get("delay_steps")
 
+    def wants_round_ended(self) -> bool:
+        """Returns whether a loop has ended within a policy's round, whose steps must still be sent.
+        The script cannot know where such rounds end. All processes of the island must call it."""
+        if self._policy is None or not self._tally.steps_in_round:
+            return False
+        return not self._shared.island.any(Topic.LAST_ROUND, self._shared.session.leaving)
+
     def wants_last_round(self) -> bool:
         """Returns whether a run that has ended unforeseen needs a round without steps, which sends
         the fragments' last work. All processes of the island must call it."""

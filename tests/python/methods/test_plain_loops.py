@@ -1,0 +1,66 @@
+"""The loops of real scripts: their own data, a `break`, a second phase, and several optimizers."""
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from churn import Model
+from harness import Coordinator
+
+import atoll
+
+ALONE = {"metrics_port": -1}
+EXACT = {"sync_every": 12, "codec": "fp32", "outer_lr": 1, "outer_momentum": 0}
+
+
+def on_two_islands(script, **options):
+    """Returns the results of `script(session, model, outer)`."""
+
+    def run(name):
+        place = {"coordinator": f"127.0.0.1:{coordinator.port}", "job": "reef", "island": name}
+        with atoll.join(ALONE | place) as session:
+            inner = torch.optim.SGD((model := Model()).parameters())
+            return script(session, model, atoll.Auto(session, model, inner, **EXACT, **options))
+
+    with Coordinator(min_islands=2, form_settle_s=0.0) as coordinator, ThreadPoolExecutor() as pool:
+        return list(pool.map(run, "ab"))
+
+
+def take_step(model, outer):
+    for parameter in model.parameters():
+        parameter.data += 1
+    outer.step()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("breaks", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"delay_steps": 2}, {"fragments": 4}, {"delay_steps": 2, "fragments": 4}],
+    ids=str,
+)
+def test_finish_exchanges_the_steps_of_an_unfinished_round(options, breaks):
+    def script(session, model, outer):
+        loop = session.batches([0.0] * 999, batch_size=1) if breaks else range(99)
+        for _ in zip(range(32), loop, strict=False):
+            take_step(model, outer)
+        outer.finish()
+        moved = {name: one.data + 32 for name, one in Model().named_parameters()}
+        torch.testing.assert_close(outer.named_outer_parameters(), moved)
+        torch.testing.assert_close(dict(model.named_parameters()), moved)
+        return outer.progress.steps
+
+    assert on_two_islands(script, **options) == [32, 32]
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_closing_names_the_steps_that_the_stored_model_lacks(finishes, caplog):
+    with atoll.join(ALONE) as session:
+        outer = atoll.Auto(session, model := Model(), torch.optim.SGD(model.parameters()), **EXACT)
+        for _ in zip(range(17), session.batches(range(99), batch_size=1), strict=False):
+            take_step(model, outer)
+        if finishes:
+            outer.finish()
+    warnings = [one.message for one in caplog.records if one.levelno >= logging.WARNING]
+    assert ["last 5 steps" in text for text in warnings] == [True] * (not finishes)
