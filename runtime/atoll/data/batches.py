@@ -73,6 +73,11 @@ class Limits:
         """Whether there is a limit that only the method can check."""
         return bool(self.steps or self.samples or self.tokens)
 
+    @property
+    def counts_passes(self) -> bool:
+        """Whether passes may end the loop. Without any limit, one pass does."""
+        return self.epochs is not None or self == Limits()
+
     def reached(self, rounds: int, epochs: int) -> bool:
         done = self.rounds is not None and rounds >= self.rounds
         return done or (self.epochs is not None and epochs >= self.epochs)
@@ -86,6 +91,8 @@ class Cursor:
         self.tokens = TokenCounter(gather)
         self.plan: Plan | None = None
         """The last iterator's plan."""
+        self.is_at_limit = False
+        """Whether that iterator has run to its end, and no other has yielded a batch since."""
         self.drawn = 0
         """The number of batches yielded from the current share."""
         self._turn = -1
@@ -100,6 +107,7 @@ class Cursor:
 
     def begin(self, turn: int) -> None:
         """Resets the position if `turn` starts a new share; otherwise keeps it."""
+        self.is_at_limit = False
         if turn != self._turn:
             self._turn, self.drawn = turn, 0
             self.tokens.begin()
@@ -160,6 +168,8 @@ class Source(DataSource):
     """This island's number of processes, divided by the number that the plan assumes."""
     is_new_data: bool = False
     """Whether a resumed job may replace a source by another."""
+    counts_passes: bool = True
+    """Whether the loop ends after a number of passes."""
 
     def begin(self) -> None:
         """Raises MisuseError if the data set is too small."""
@@ -173,7 +183,7 @@ class Source(DataSource):
         return round_batches(self, share, self.method.ledger.plan or self.plan)
 
     def finish(self) -> None:
-        self.cursor.plan = self.plan
+        self.cursor.plan, self.cursor.is_at_limit = self.plan, True
         self.loader.close()
         self.method.finish()
 
@@ -267,6 +277,8 @@ def _open_ledger(source: Source) -> None:
             log_changes(arguments_of(job_plan), arguments_of(mine))
         elif _is_legacy_plan(mine, job_plan) or _switches_data(source, job_plan):
             pass
+        elif _begins_phase(source, job_plan):
+            mine = _plan_of_phase(source, mine, job_plan)
         elif job_plan.is_stored and job_plan.blend and job_plan.seed == mine.seed:
             mine, text = blend.changed(method.ledger, mine, data, may_replace=source.is_new_data)
             then = "begins a new pass" if mine.samples < job_plan.samples else "goes on"
@@ -303,17 +315,50 @@ def _is_legacy_plan(mine: Plan, job_plan: Plan) -> bool:
     return {**arguments_of(mine), **legacy} == arguments_of(job_plan)
 
 
+def _follows_jobs_data(source: Source, job_plan: Plan) -> bool:
+    """Returns whether the script's last loop was over the job's data, and this one is not."""
+    before = source.cursor.plan
+    return (
+        before is not None
+        and not differences(arguments_of(before), arguments_of(job_plan))
+        and bool(differences(arguments_of(source.plan), arguments_of(job_plan)))
+    )
+
+
 def _switches_data(source: Source, job_plan: Plan) -> bool:
     """Returns whether the script switches to different data at the start of a pass."""
-    method, before = source.method, source.cursor.plan
-    if (
-        before is None
-        or differences(arguments_of(before), arguments_of(job_plan))
-        or not differences(arguments_of(source.plan), arguments_of(job_plan))
-    ):
-        return False
+    method = source.method
     # NoLoCo counts passes outside the ledger, so its data cannot change.
-    return ledgers.at_start(method.ledger) and method.data_epoch == method.ledger.epoch
+    is_at_start = ledgers.at_start(method.ledger) and method.data_epoch == method.ledger.epoch
+    return is_at_start and _follows_jobs_data(source, job_plan)
+
+
+def _begins_phase(source: Source, job_plan: Plan) -> bool:
+    """Returns whether the script switches to different data within a pass. Only a limit ends a loop
+    after the same round on all islands."""
+    return (
+        source.cursor.is_at_limit
+        and not ledgers.at_start(source.method.ledger)
+        and bool(job_plan.blend)
+        and job_plan.seed == source.plan.seed
+        and _follows_jobs_data(source, job_plan)
+    )
+
+
+def _plan_of_phase(source: Source, mine: Plan, job_plan: Plan) -> Plan:
+    """Returns the plan with which used samples stay used. Raises MismatchError."""
+    from atoll.data import blend
+
+    if job_plan.same_order(mine):
+        return mine
+    if source.counts_passes:
+        raise errors.MismatchError(
+            "this loop changes the data within a pass, so passes cannot measure it; give it "
+            "steps= or tokens=, counted from the job's start"
+        )
+    plan, text = blend.changed(source.method.ledger, mine, source.loader.dataset, may_replace=True)
+    logger.info("the job goes on with %s", text)
+    return plan
 
 
 def check_plan(mine: Plan, theirs: Plan, whose: str = "the job's") -> None:

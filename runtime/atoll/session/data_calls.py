@@ -180,6 +180,7 @@ class DataCalls:
             part=part,
             island_size=size,
             is_new_data=self._session.settings.new_data,
+            counts_passes=request.limits.counts_passes,
             is_leaving=lambda: self._session.leaving,
             leave=self._leave,
             compare=partial(self._compare_with_oldest, fetch_plan, check_plan),

@@ -64,3 +64,31 @@ def test_closing_names_the_steps_that_the_stored_model_lacks(finishes, caplog):
             outer.finish()
     warnings = [one.message for one in caplog.records if one.levelno >= logging.WARNING]
     assert ["last 5 steps" in text for text in warnings] == [True] * (not finishes)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("options", [{}, {"delay_steps": 2, "fragments": 4}], ids=str)
+@pytest.mark.parametrize(
+    ("then", "batch_size"),
+    [
+        (range(1000, 1200), 2),
+        (atoll.Mixture([range(300), range(1000, 1200)], [0.5, 0.5]), 2),
+        (range(300), 4),
+    ],
+    ids=["other", "mixed", "larger batches"],
+)
+def test_a_second_loop_changes_the_data_in_mid_pass(options, then, batch_size):
+    def script(session, model, outer):
+        used = [], []
+        for own, data, size, steps in zip(
+            used, (range(300), then), (2, batch_size), (30, 50), strict=True
+        ):
+            for batch in session.batches(data, batch_size=size, steps=steps):
+                own.extend(batch.tolist())
+                take_step(model, outer)
+        return used
+
+    first, second = (a + b for a, b in zip(*on_two_islands(script, **options), strict=True))
+    assert (len(first), len(second)) == (30 * 2 * 2, 20 * 2 * batch_size)
+    assert len({*first, *second}) == len(first) + len(second)
+    assert sum(sample >= 1000 for sample in second) == {200: 80, 300: 0}.get(len(then), 40)
