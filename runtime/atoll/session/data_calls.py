@@ -6,6 +6,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -78,6 +79,38 @@ class DataRequest:
     private: bool | Private | Steering = False
 
 
+@dataclass(frozen=True, slots=True)
+class _Loop:
+    """One iteration over `Session.batches`. A joiner rightly skips whole loops, so a wrong limit
+    shows only beside the loop before."""
+
+    limits: Limits
+    plan: Mapping[str, object]
+    has_trained: bool = False
+
+    @property
+    def amounts(self) -> dict[str, int]:
+        return {name: amount for name, amount in asdict(self.limits).items() if amount is not None}
+
+    def check_after(self, before: _Loop) -> None:
+        """Raises MisuseError if the only limit of `before` has left this loop nothing to do."""
+        if len(before.amounts) != 1 or not before.limits.counts_work:
+            return
+        ((name, reached),) = before.amounts.items()
+        wanted = self.amounts.get(name, math.inf)
+        if wanted < reached or (wanted == reached and self.plan != before.plan):
+            raise errors.MisuseError(
+                f"this loop with {name}={wanted} would not train, because the one before it had "
+                f"{name}={reached}; limits count from the job's start, so pass "
+                f"{name}={reached + wanted}"
+            )
+
+    def is_skipped_after(self, before: _Loop) -> bool:
+        """Returns whether this loop was meant as a new phase, and has taken no step."""
+        is_new = self.plan != before.plan or self.amounts.keys() != before.amounts.keys()
+        return is_new and before.has_trained and not self.has_trained
+
+
 class DataCalls:
     """Keeps one process's position in the data across calls of `Session.batches`.
 
@@ -96,6 +129,7 @@ class DataCalls:
         self._same = SameData(self._cursor.gather, self._content_of_oldest)
         self._sites = SiteBatches(session)
         self._has_left = False
+        self._ended = _Loop(Limits(), {})
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
@@ -109,6 +143,7 @@ class DataCalls:
             part = data_rank_of(request.data_parallel)
         arguments, run = self._plan(method, request, part)
         steering = _steering_of(request.private)
+        plan = dict(arguments)
         arguments |= {**asdict(request.limits), "private": (steering.kind, steering.options)}
 
         def begin() -> Iterator[Any]:
@@ -116,6 +151,7 @@ class DataCalls:
                 return iter(())
             check_data_ranks(part, self._cursor.gather)
             check_arguments(arguments, self._cursor.gather)
+            _Loop(request.limits, plan).check_after(self._ended)
             limits = self._cursor.limits(request.limits)
             self._announce(limits)
             return loop(limits)
@@ -123,7 +159,14 @@ class DataCalls:
         def loop(limits: Limits) -> Iterator[Any]:
             activity = self._session.collectives.activity
             activity.trains()
+            began = method.steps_taken
             yield from run(steering, limits)
+            before, self._ended = self._ended, _Loop(limits, plan, method.steps_taken > began)
+            if self._ended.is_skipped_after(before) and not (self._has_left or self._session.shard):
+                logger.warning(
+                    "a loop over session.batches has not trained, because the loops before it had "
+                    "reached its limit; limits and passes count from the job's start"
+                )
             # Scripts evaluate and save here, and a restart would gain nothing.
             activity.advanced("past its training loop", WORK_LIMIT_S)
 

@@ -257,7 +257,8 @@ class Session(Connection):
                 others'. Pass it on all islands; an `atoll.Private` gives options.
 
         Raises:
-            MisuseError: An argument is invalid, or there is no method yet.
+            MisuseError: An argument is invalid, or there is no method yet. Limits count from the
+                job's start, so one below that of the loop before is invalid too.
             MismatchError: The data or the arguments differ from the job's.
             DataError: A stream cannot be read on this island.
         """

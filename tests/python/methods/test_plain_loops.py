@@ -9,6 +9,7 @@ from churn import Model
 from harness import Coordinator
 
 import atoll
+from atoll.errors import MismatchError, MisuseError
 
 ALONE = {"metrics_port": -1}
 EXACT = {"sync_every": 12, "codec": "fp32", "outer_lr": 1, "outer_momentum": 0}
@@ -92,3 +93,32 @@ def test_a_second_loop_changes_the_data_in_mid_pass(options, then, batch_size):
     assert (len(first), len(second)) == (30 * 2 * 2, 20 * 2 * batch_size)
     assert len({*first, *second}) == len(first) + len(second)
     assert sum(sample >= 1000 for sample in second) == {200: 80, 300: 0}.get(len(then), 40)
+
+
+@pytest.mark.parametrize(
+    ("data", "limits", "error", "words"),
+    [
+        (range(99), {"steps": 5}, MisuseError, "steps=25"),
+        (range(50), {"steps": 20}, MisuseError, "steps=40"),
+        (range(50), {"epochs": 1}, MismatchError, "steps= or tokens="),
+    ],
+)
+def test_a_second_loop_that_would_not_train_is_refused(data, limits, error, words):
+    with atoll.join(ALONE) as session:
+        outer = atoll.Auto(session, model := Model(), torch.optim.SGD(model.parameters()))
+        first = range(99)
+        for _ in range(2):  # The same call again is harmless.
+            for _ in session.batches(first, batch_size=1, steps=20):
+                take_step(model, outer)
+        with pytest.raises(error, match=words):
+            next(session.batches(data, batch_size=1, **limits))
+
+
+@pytest.mark.parametrize(("limits", "warns"), [({"steps": 5}, True), ({"steps": 25}, False)])
+def test_a_second_loop_that_has_not_trained_is_named(limits, warns, caplog):
+    with atoll.join(ALONE) as session:
+        outer = atoll.Auto(session, model := Model(), torch.optim.SGD(model.parameters()))
+        for own in ({"samples": 20}, limits):
+            for _ in session.batches(range(99), batch_size=1, **own):
+                take_step(model, outer)
+    assert ("has not trained" in caplog.text) == warns
