@@ -86,6 +86,20 @@ def stepped_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [tensor for group in getattr(inner, "param_groups", ()) for tensor in group["params"]]
 
 
+def others_in(
+    keep: Mapping[str, object], inner: torch.optim.Optimizer
+) -> list[torch.optim.Optimizer]:
+    """Returns the kept optimizers that step other tensors than `inner`, and so do not wrap it."""
+    import torch
+
+    others, taken = [], {*map(id, stepped_by(inner))}
+    for one in map(unwrapped, keep.values()):
+        if isinstance(one, torch.optim.Optimizer) and taken.isdisjoint(map(id, stepped_by(one))):
+            others.append(one)
+            taken.update(map(id, stepped_by(one)))
+    return others
+
+
 def positions_of(inner: torch.optim.Optimizer) -> list[int]:
     """Returns the numbers that the whole optimizer gives the tensors of `local_optimizer`."""
     positions = {id(tensor): position for position, tensor in enumerate(stepped_by(inner))}

@@ -8,6 +8,7 @@ Thread: the user's. The straggler proxy or the quorum thread may call `merge_buf
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from atoll.collectives.options import MAX_MEMO_BYTES
 from atoll.errors import MisuseError
 from atoll.model.buffers import SharedBuffers
 from atoll.model.changes import ModelWatch
+from atoll.model.optimizers import name_of, stepped_by, unwrapped
 from atoll.model.tensors import wrapped_names
 from atoll.rounds import frozen
 from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
@@ -48,6 +50,8 @@ class AttachedModel:
         self._watch = ModelWatch(model, method, may_cast=True)
         self._schedule: UnkeptSchedule | None = None
         self._has_warned = False
+        self._unstepped = {id(p) for p in model.parameters() if p.requires_grad}
+        """The trainable parameters that none of the job's optimizers has."""
 
     # --- inner steps ------------------------------------------------------------------------------
 
@@ -60,14 +64,19 @@ class AttachedModel:
         """Starts watching the model, which now holds the job's state. `inner` is None if another
         peer of this process watches the optimizer."""
         self._watch.take_load()
-        if inner is not None:
-            self._watch.check_optimizer(inner, masters.values())
-            self._schedule = UnkeptSchedule(inner, keep)
+        if inner is None:
+            self._unstepped.clear()
+            return
+        self._watch.check_optimizer(inner, masters.values())
+        self._schedule = UnkeptSchedule(inner, keep)
+        for optimizer in (inner, *map(unwrapped, keep.values())):
+            self._unstepped -= {*map(id, stepped_by(optimizer))}
 
     def after_step(self, steps: int, *, steps_of_job: int) -> None:
         """Checks the model during this process's first two steps. Raises MisuseError."""
         if steps == 1:
             self._watch.check()
+            self._warn_of_unkept_optimizers()
             if self._watch.take_load():
                 raise MisuseError(
                     f"load_state_dict was called after {self._method} was made, so the loaded "
@@ -76,6 +85,18 @@ class AttachedModel:
                 )
         if steps <= 2 and self._schedule is not None:
             self._schedule.after_step(steps_of_job)
+
+    def _warn_of_unkept_optimizers(self) -> None:
+        """Searches the heap, because a parameter has no reference to its optimizer."""
+        for one in gc.get_objects() if self._unstepped else ():
+            is_optimizer = issubclass(type(one), torch.optim.Optimizer)
+            if is_optimizer and (own := self._unstepped & {*map(id, stepped_by(one))}):
+                self._unstepped -= own
+                logger.warning(
+                    "%s trains %d of the model's tensors, and %s was not given it, so it is not "
+                    "saved and its rate is not adjusted; name it in keep=",
+                    *(name_of(one), len(own), self._method),
+                )
 
     def check(self) -> None:
         """Checks the model before an exchange. Raises MisuseError if parameters were replaced."""

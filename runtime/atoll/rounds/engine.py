@@ -23,6 +23,7 @@ from atoll import errors
 from atoll.data import ledger as ledgers
 from atoll.model import remote
 from atoll.model.copies import WeightCopies
+from atoll.model.optimizers import others_in, stepped_by
 from atoll.model.tensors import parameters_of
 from atoll.rounds import roll_call
 from atoll.rounds.course.helm import Helm
@@ -85,6 +86,11 @@ class Rounds:
         arguments and the errors."""
         if schedule.overlaps and exchange.why_blocking:
             raise errors.MisuseError(exchange.why_blocking)
+        if isinstance(inner, list | tuple | dict):
+            raise errors.MisuseError(
+                f"{name} takes one optimizer as inner; name the others in keep=, as in "
+                'keep={"muon": muon}'
+            )
         self.session, self.model, self.inner = session, model, inner
         self.schedule, self.sync_every = schedule, schedule.period
         self.exchange: Exchange[Any] = exchange
@@ -140,6 +146,10 @@ class Rounds:
         shared, saved = self.shared, self.saved
         self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
         masters = self.copies.masters.outside if self.session.sibling.is_first else {}
+        exchanged = {*map(id, self.model.parameters())}
+        for other in others_in(keep, self.inner):
+            if not exchanged.isdisjoint(map(id, stepped_by(other))):
+                self.helm.rate.include(other)
         saved.register_own_state(keep, self.inner, self.own_tensors, masters)
         made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
         shared.inner_settings = made.described

@@ -1,5 +1,6 @@
 """The loops of real scripts: their own data, a `break`, a second phase, and several optimizers."""
 
+import copy
 import logging
 from concurrent.futures import ThreadPoolExecutor
 
@@ -122,3 +123,61 @@ def test_a_second_loop_that_has_not_trained_is_named(limits, warns, caplog):
             for _ in session.batches(range(99), batch_size=1, **own):
                 take_step(model, outer)
     assert ("has not trained" in caplog.text) == warns
+
+
+def two_optimizers(model, rate, decay=1.0, beta2=0.8):
+    matrices, rest = ([p for p in model.parameters() if p.ndim == n] for n in (2, 1))
+    return (
+        torch.optim.AdamW(rest, 0.01, (0.9, beta2), weight_decay=decay),
+        torch.optim.Muon(matrices, rate, weight_decay=decay),
+    )
+
+
+def descend(model, optimizers):
+    model.zero_grad()
+    sum((p - 9).square().sum() for p in model.parameters()).backward()
+    for optimizer in optimizers:
+        optimizer.step()
+
+
+def test_the_gain_and_the_scale_reach_a_kept_optimizer():
+    plain = copy.deepcopy(model := Model())
+    adamw, muon = two_optimizers(model, 0.02)
+    twins = two_optimizers(plain, 0.04, decay=0.5, beta2=0.95)
+    twins[0].param_groups[0]["lr"] = 0.02
+    with atoll.join(ALONE) as session:
+        keep = {"adamw": adamw, "muon": muon}
+        outer = atoll.Auto(session, model, adamw, inner_gain=2, keep=keep, **EXACT)
+        outer.change(lr_scale=0.25)
+        for step, _ in enumerate(session.batches(range(99), batch_size=1, steps=36)):
+            for twin in twins if step == 24 else ():
+                twin.param_groups[0]["lr"] *= 0.25
+            descend(model, (adamw, muon))
+            descend(plain, twins)
+            outer.step()
+    shared, expected = outer.named_outer_parameters(), dict(plain.named_parameters())
+    torch.testing.assert_close(shared, expected, rtol=0, atol=1e-3)  # Muon computes in bf16.
+
+
+def test_a_resumed_script_sets_the_rate_of_a_kept_optimizer(tmp_path):
+    for rate, steps in ((0.02, 12), (0.005, 24)):
+        with atoll.join(ALONE | {"checkpoint_url": str(tmp_path)}) as session:
+            adamw, muon = two_optimizers(model := Model(), rate)
+            outer = atoll.Auto(session, model, adamw, keep={"muon": muon}, **EXACT)
+            assert (muon.param_groups[0]["lr"], bool(muon.state)) == (rate, steps == 24)
+            for _ in session.batches(range(99), batch_size=1, steps=steps):
+                descend(model, (adamw, muon))
+                outer.step()
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_an_optimizer_that_the_job_was_not_given_is_named(is_kept, caplog):
+    with atoll.join(ALONE) as session:
+        adamw, muon = two_optimizers(model := Model(), 0.02)
+        with pytest.raises(MisuseError, match="keep="):
+            atoll.Auto(session, model, [adamw, muon])
+        outer = atoll.Auto(session, model, adamw, keep={"muon": muon} if is_kept else {})
+        for _ in session.batches(range(99), batch_size=1, steps=3):
+            descend(model, (adamw, muon))
+            outer.step()
+    assert caplog.text.count("Muon") == (not is_kept)

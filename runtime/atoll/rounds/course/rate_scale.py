@@ -7,12 +7,15 @@ that goes with a gain.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from atoll.model.optimizers import averages_squares, unwrapped
+from atoll.model.optimizers import averages_squares, is_normalized, unwrapped
 from atoll.rounds.course.settings import Adjustable, Settings
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
 _MOST_BETA2 = 0.99
@@ -28,22 +31,36 @@ def beta2_for(beta2: float, gain: float) -> float:
     return max(beta2, min(1 - (1 - beta2) / gain**2, _MOST_BETA2)) if gain > 1 else beta2
 
 
+def _parts_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    return list(getattr(whole := unwrapped(optimizer), "optimizers", [whole]))  # as in torchtitan
+
+
+def _can_scale(optimizer: torch.optim.Optimizer) -> bool:
+    has_hooks = hasattr(optimizer, "_optimizer_step_pre_hooks")
+    return has_hooks and all(group.get("lr") is not None for group in optimizer.param_groups)
+
+
 class RateScale(Adjustable):
-    """Adds hooks to the optimizer once the factor differs from 1."""
+    """Adds hooks to the optimizers once the factor differs from 1."""
 
     def __init__(self, inner: torch.optim.Optimizer, *, acts: bool) -> None:
         """`acts` is false if another peer of this process scales the same optimizer."""
-        optimizers = getattr(inner := unwrapped(inner), "optimizers", [inner])  # as in torchtitan
-        self._is_possible = all(
-            hasattr(one, "_optimizer_step_pre_hooks")
-            and all(group.get("lr") is not None for group in one.param_groups)
-            for one in optimizers
-        )
-        self._unhooked = list(optimizers) if acts and self._is_possible else []
-        self._averages_squares = averages_squares(inner)
+        self._is_possible = all(map(_can_scale, _parts_of(inner)))
+        self._acts = acts and self._is_possible
+        self._unhooked: list[tuple[torch.optim.Optimizer, Callable[..., None]]] = []
+        self._add(inner, has_gain=True)
         self._scale = 1.0
         self._gain: float | None = None
         self._own: list[tuple[dict[str, Any], str, Any]] = []
+
+    def include(self, other: torch.optim.Optimizer) -> None:
+        """Also scales an optimizer that trains another part of the model."""
+        self._add(other, has_gain=is_normalized(other))
+
+    def _add(self, optimizer: torch.optim.Optimizer, *, has_gain: bool) -> None:
+        hook = partial(self._apply, has_gain=has_gain, has_beta2=averages_squares(optimizer))
+        if self._acts:
+            self._unhooked += [(one, hook) for one in _parts_of(optimizer) if _can_scale(one)]
 
     @property
     def settings(self) -> Settings:
@@ -54,19 +71,21 @@ class RateScale(Adjustable):
         self._scale = changed.get("lr_scale", self._scale)
         self._gain = changed.get("inner_gain")
         while (self._scale, self._gain or 1) != (1, 1) and self._unhooked:
-            optimizer = self._unhooked.pop()
-            optimizer.register_step_pre_hook(self._apply)
+            optimizer, hook = self._unhooked.pop()
+            optimizer.register_step_pre_hook(hook)
             optimizer.register_step_post_hook(self._restore)
 
-    def _apply(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _apply(
+        self, optimizer: torch.optim.Optimizer, *_: object, has_gain: bool, has_beta2: bool
+    ) -> None:
         self._restore()  # A step may have raised, or may call its base class's.
-        gain = self._gain or 1.0
+        gain = (self._gain or 1.0) if has_gain else 1.0
         for group in optimizer.param_groups:
             values = {"lr": group["lr"] * (self._scale * gain)}
             if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
                 values["weight_decay"] = group["weight_decay"] * (1 / gain)
             match group.get("betas"):
-                case (beta1, float(beta2)) if self._averages_squares:
+                case (beta1, float(beta2)) if has_beta2:
                     values["betas"] = beta1, beta2_for(beta2, gain)
             for key, value in values.items():
                 self._own.append((group, key, group[key]))

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from atoll.model.optimizers import others_in
 from atoll.rounds.course.settings import Settings
 from atoll.rounds.keeping.following import count_of, schedules_in
 from atoll.rounds.keeping.kept import load_numbers, numbers_of
@@ -33,11 +34,11 @@ _OF_SCHEDULES = (
 
 
 class InnerSettings:
-    """The inner optimizer and its kept schedules as the script made them."""
+    """The inner optimizer, and the kept optimizers and schedules, as the script made them."""
 
     def __init__(self, inner: torch.optim.Optimizer, keep: Mapping[str, object]) -> None:
-        self._inner = inner
-        self._groups = [numbers_of(group) for group in inner.param_groups]
+        self._optimizers = inner, *others_in(keep, inner)
+        self._groups = [numbers_of(group) for group in self._live_groups()]
         self._schedules = {one: copy.deepcopy(one.state_dict()) for one in schedules_in(keep)}
         is_fresh = not any(count_of(schedule) for schedule in self._schedules)
         self.described = self._describe() if is_fresh else {}
@@ -67,7 +68,7 @@ class InnerSettings:
     def _put_back(self, names: set[str]) -> None:
         is_of_rate = any(name.endswith("lr") or name.startswith("schedule.") for name in names)
         keys = {name.removeprefix("inner.") for name in names} | {*(_RATES if is_of_rate else ())}
-        for group, made in zip(self._inner.param_groups, self._groups, strict=True):
+        for group, made in zip(self._live_groups(), self._groups, strict=True):
             load_numbers(group, {key: made[key] for key in keys & made.keys()})
         # Most schedules compute a rate from the one before, so they must take their steps again.
         for schedule, made in self._schedules.items() if is_of_rate else ():
@@ -77,6 +78,9 @@ class InnerSettings:
                 for _ in range(int(min(steps, getattr(schedule, "total_steps", math.inf) - 1))):
                     schedule.step()
 
+    def _live_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._optimizers for group in optimizer.param_groups]
+
     def _describe(self) -> Settings:
         values: dict[str, dict[str, None]] = {}
         for name, value in self._settings():
@@ -84,7 +88,7 @@ class InnerSettings:
         return {name: "/".join(texts) for name, texts in values.items()}
 
     def _settings(self) -> Iterator[tuple[str, Any]]:
-        for group in map(numbers_of, self._inner.param_groups):
+        for group in map(numbers_of, self._live_groups()):
             yield "inner.lr", group.get("initial_lr", group.get("lr"))
             yield from ((f"inner.{key}", group[key]) for key in _OF_GROUPS if key in group)
         schedules = list(self._schedules)
