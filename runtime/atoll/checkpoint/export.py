@@ -147,6 +147,12 @@ class _Draft:
                 f"{len(missing)} frozen parameters ({min(missing)} first) are not in the file; "
                 "load it into the model that your script builds, with strict=False"
             )
+        if trained.ties and CONFIG not in trained.files:
+            name = min(trained.ties)
+            self.warnings.append(
+                f"{name} is tied to {trained.ties[name]}, and the file has only that name; load it "
+                "with safetensors.torch.load_model(model, FILE)"
+            )
         with (self.folder / WEIGHTS).open("wb") as file:
             file.writelines(chunks_of(trained.tensors | added))
         return len(added)

@@ -77,10 +77,11 @@ class Description:
         ]
         if frozen:
             self._facts["frozen"] = list(_frozen_pieces(model, frozen, segments))
+        if ties := _ties_of(model) | flat_parameters.ties_of(model):
+            self._facts["ties"] = ties
         for prefix, module in modules_of(model):
             is_pretrained = _is_a(module, "PeftModel") or _is_a(module, "PreTrainedModel")
             if is_pretrained and all(name.startswith(prefix) for name in trained):
-                self._facts["ties"] = _ties_of(model) | flat_parameters.ties_of(model)
                 self._describe_pretrained(prefix, module)
                 break
         files = self._files if self._has_files else {}
