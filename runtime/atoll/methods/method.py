@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import warnings
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from atoll.data.ledger import Ledger
     from atoll.rounds.course.progress import Progress
     from atoll.rounds.engine import Rounds
+
+logger = logging.getLogger(__name__)
 
 
 def forwarded(path: str) -> Any:
@@ -95,6 +98,7 @@ class Method:
             )
             resume_from = earlier
         self.rounds = rounds
+        self._has_said_unknown = False
         """The engine, with the method's three parts."""
         rounds.join(resume_from, keep or {})
 
@@ -130,7 +134,15 @@ class Method:
     def position(self) -> Progress:
         """`progress` plus an estimate of the work since, which grows with every step. Compute
         learning rates from it."""
-        return self.rounds.pilot.position
+        position = self.rounds.pilot.position
+        is_unknown = position.total_steps is None and self.progress.samples > 0
+        if is_unknown and not self._has_said_unknown and self.rounds.session.shard == 0:
+            self._has_said_unknown = True
+            logger.warning(
+                "the run's length is unknown, so position.fraction stays 0; if the learning rate "
+                "depends on it, give session.batches tokens=, samples= or steps="
+            )
+        return position
 
     @property
     def settings(self) -> Mapping[str, Any]:

@@ -293,7 +293,7 @@ class TrainerRounds:
 
     def look(self) -> None:
         """Updates `steps_done`, `total_steps` and the schedules."""
-        position = self.method.position
+        position = self.method.rounds.pilot.position
         self.samples_done = position.samples
         self.steps_done = position.steps
         """The job's steps. They are fewer than `total_steps` until it is over."""

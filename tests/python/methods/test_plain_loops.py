@@ -56,6 +56,17 @@ def test_finish_exchanges_the_steps_of_an_unfinished_round(options, breaks):
     assert on_two_islands(script, **options) == [32, 32]
 
 
+@pytest.mark.parametrize(("limit", "warnings"), [({"epochs": 1}, 1), ({"samples": 40}, 0)])
+def test_a_clock_that_cannot_advance_is_reported(limit, warnings, caplog):
+    with atoll.join(ALONE) as session:
+        outer = atoll.Auto(session, model := Model(), torch.optim.SGD(model.parameters()), **EXACT)
+        for _ in session.batches(atoll.Shards(lambda _: range(40), count=1), batch_size=1, **limit):
+            fraction = outer.position.fraction
+            take_step(model, outer)
+    assert (fraction == 0) == bool(warnings)
+    assert caplog.text.count("position.fraction stays 0") == warnings
+
+
 @pytest.mark.parametrize("finishes", [False, True])
 def test_closing_names_the_steps_that_the_stored_model_lacks(finishes, caplog):
     with atoll.join(ALONE) as session:
