@@ -193,8 +193,6 @@ class ElasticIsland:
             initializer=Initializer(whole, layers, seed=seed, device=device, initialize=initialize)
             if is_meta
             else None,
-            # A gateway compares the frozen parameters itself.
-            frozen=None if is_meta or session.settings.job == WORKERS_JOB else _frozen_of(layers),
             learning_rate=learning_rate,
             max_norm=max_norm,
             outer=outer,
@@ -205,6 +203,8 @@ class ElasticIsland:
         costs, borders = _costs(task, costs, memory_bytes)
         if session.settings.min_members > 1:
             raise MisuseError("min_members is not for elastic islands; use --min-islands")
+        if not is_meta and session.settings.job != WORKERS_JOB:  # A gateway compares them itself.
+            task = replace(task, frozen=_frozen_of(layers))
         self._checkpoints = _open_checkpoints(session, outer)
         self.member = Member(
             session.peer_id.hex(),
