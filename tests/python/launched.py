@@ -212,6 +212,13 @@ class Launcher:
                     return event
             self._read(deadline, f"no event {kind} {fields}")
 
+    def ever(self, kind: str, **fields: object) -> dict[str, Any]:
+        """Like `wait_for`, for an event that may have come before the last one."""
+        unread, self._unread = self._unread, 0
+        event = self.wait_for(kind, **fields)
+        self._unread = max(unread, self._unread)
+        return event
+
     def _read(self, deadline: float, complaint: str) -> None:
         ready, _, _ = select.select([self._pipe], [], [], max(0, deadline - time.monotonic()))
         data = os.read(self._pipe, 65536) if ready else b""

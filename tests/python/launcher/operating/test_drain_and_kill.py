@@ -62,8 +62,8 @@ def test_an_operator_reads_logs_drains_and_kills(launch, tmp_path):
     assert (asked.returncode, asked.stderr) == (0, "")
     assert "its disk is full" in job.wait_for("draining", island="island-1")["message"]
     assert job.wait_for("left", island="island-1")["reason"] == "drained"
-    assert job.wait_for("exited", island="island-1")["code"] == 0
-    assert job.wait_for("gave_up")["reason"] == "it was drained"
+    assert job.ever("exited", island="island-1")["code"] == 0
+    assert job.ever("gave_up")["reason"] == "it was drained"
     job.wait_for("round", islands=1)
     status = json.loads(atoll("status", address, "--json").stdout)
     assert [(d["island"], d["reason"]) for d in status["departed"]] == [("island-1", "drained")]
@@ -75,7 +75,7 @@ def test_an_operator_reads_logs_drains_and_kills(launch, tmp_path):
     assert "island-0 alone has the job's model" in refused.stderr
     assert atoll("kill", address, "island-0", "--anyway").returncode == 0
     assert job.wait_for("left", island="island-0")["reason"] == "killed"
-    assert job.wait_for("exited", island="island-0")["signal"] == signal.SIGKILL
+    assert job.ever("exited", island="island-0")["signal"] == signal.SIGKILL
     code, _, err = job.end()
     assert (code, err.count("\n")) == (4, 1)
     assert not [e for e in job.events if e["kind"] == "restarting"]
