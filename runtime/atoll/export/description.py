@@ -208,13 +208,15 @@ def _main_dtype(model: torch.nn.Module) -> str:
 
 
 def _ties_of(model: torch.nn.Module) -> dict[str, str]:
-    first = {id(parameter): name for name, parameter in parameters_of(model).items()}
-    return {
-        prefix + name: first[id(parameter)]
+    """Compares the modules' current tensors, which FSDP2 may have replaced by gathered ones."""
+    ids = {
+        prefix + name: id(parameter)
         for prefix, module in modules_of(model)
         for name, parameter in module._parameters.items()
-        if parameter is not None and first[id(parameter)] != prefix + name
+        if parameter is not None
     }
+    first = {ids[name]: name for name in parameters_of(model) if name in ids}
+    return {name: first[key] for name, key in ids.items() if first.get(key, name) != name}
 
 
 def _frozen_pieces(
