@@ -1,6 +1,7 @@
 """Compares methods in real jobs: a coordinator and one process for each island, on this machine.
 
     study.py small           0.13 M parameters, every method, a minute a job on two cores
+    study.py deeper          2 M parameters and 6 M tokens, half an hour of one core a job
     study.py medium          28 M parameters and 98 M tokens, for an accelerator
     study.py large           101 M parameters and 203 M tokens
     study.py full, lora      fine-tuning distilgpt2, which only these two download
