@@ -6,14 +6,14 @@ import shutil
 from pathlib import Path
 
 import pytest
-import torch
-from models import reference_of, small_task, task
+from models import assert_workers_equal, small_task, task
 from safetensors.torch import load_file
 from simulated import Simulation
 
 from atoll.checkpoint.write import Origin
 from atoll.elastic.checkpoints import WorkerCheckpoints
 from atoll.elastic.member import Member
+from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.requests import shard_name
 from atoll.elastic.task import Task
 from atoll.errors import CheckpointError, ConfigError, MismatchError, StateUnavailable
@@ -93,19 +93,21 @@ def test_checkpoints_of_the_first_release_are_restored_and_later_deleted(trained
     """Release 0.1 named folders by worker number and stored the layout in the manifest."""
     folder = tmp_path / "run"
     shutil.copytree(Path(__file__).with_name("released"), folder)
-    restored = checkpointed_run(trained, "xyz", folder, steps=2)
-    restored.run()
-    owned = {shard_name(s): v for one in restored.ended for s, v in one.worker.owned.items()}
+    # The stored steps have another processor's rounding, so the reference goes on from them.
+    reference, spec = ReferenceRun(trained), trained.spec()
+    reference.step = 2
     for kind in "pmv":
         files = map(load_file, folder.glob(f"part-*/*/{kind}-*.safetensors"))
         stored = {name: vector for file in files for name, vector in file.items()}
-        loaded = {name: state.vectors()[kind] for name, state in owned.items()}
-        torch.testing.assert_close(loaded, stored, rtol=0, atol=0)
+        for shard in spec.shards():
+            vector = getattr(reference.moments[shard[0]], kind).detach()
+            vector[slice(*spec.bounds(shard))] = stored[shard_name(shard)]
+    losses = {step: {reference.train_step()} for step in range(3, STEPS + 1)}
     again = checkpointed_run(trained, "xyz", folder, steps=STEPS)
     again.run()
-    # The stored steps have the rounding of the processor that took them.
-    wanted = dict(enumerate(reference_of(small_task, STEPS, tied=False).losses[2:], 3))
-    assert {step: by["x"] for step, by in again.losses.items()} == pytest.approx(wanted)
+    assert {step: {*by.values()} for step, by in again.losses.items()} == losses
+    assert len(again.ended) == 3
+    assert_workers_equal((member.worker for member in again.ended), reference)
     assert list(folder.glob("part-*/round-*")) == []
 
 
