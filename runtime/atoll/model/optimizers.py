@@ -26,6 +26,11 @@ def unwrapped(inner: Any) -> Any:
     return inner
 
 
+def parts_of(inner: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Returns the optimizers in a container such as torchtitan's, or the only one."""
+    return list(getattr(whole := unwrapped(inner), "optimizers", [whole]))
+
+
 def is_divided(inner: torch.optim.Optimizer) -> bool:
     """Returns whether each process steps only some parameters, as in ZeroRedundancyOptimizer."""
     return hasattr(unwrapped(inner), "consolidate_state_dict")
@@ -62,7 +67,7 @@ def averages_squares(inner: torch.optim.Optimizer) -> bool:
 
 
 def _innermost_name(inner: torch.optim.Optimizer) -> str:
-    first = getattr(unwrapped(inner), "optimizers", [inner])[0]  # as in torchtitan
+    first = parts_of(inner)[0]
     return name_of(getattr(unwrapped(first), "optim", first))
 
 

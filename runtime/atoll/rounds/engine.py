@@ -23,7 +23,7 @@ from atoll import errors
 from atoll.data import ledger as ledgers
 from atoll.model import remote
 from atoll.model.copies import WeightCopies
-from atoll.model.optimizers import others_in, stepped_by
+from atoll.model.optimizers import others_in, parts_of, stepped_by
 from atoll.model.tensors import parameters_of
 from atoll.rounds import roll_call
 from atoll.rounds.course.helm import Helm
@@ -105,7 +105,8 @@ class Rounds:
         self.fragments = len(self.shared.layout.fragments)
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
-        self.guard = Guard(self.shared, inner, parity_every)
+        self.guard = Guard(self.shared, parity_every)
+        self._optimizers: list[torch.optim.Optimizer] = []  # those that a fault resets
         self.pilot = Pilot(self.shared, self.tally, policy, self.shared.layout.fragments[0].device)
         self.screen = Screen(self.shared, exchange, self.tally)
         self._is_late = "overlap" in schedule.identity
@@ -147,9 +148,12 @@ class Rounds:
         self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
         masters = self.copies.masters.outside if self.session.sibling.is_first else {}
         exchanged = {*map(id, self.model.parameters())}
-        for other in others_in(keep, self.inner):
-            if not exchanged.isdisjoint(map(id, stepped_by(other))):
-                self.helm.rate.include(other)
+        kept = others_in(keep, self.inner)
+        others = [one for one in kept if not exchanged.isdisjoint(map(id, stepped_by(one)))]
+        for other in others:
+            self.helm.rate.include(other)
+        if self.session.sibling.is_first:
+            self._optimizers = [part for one in (self.inner, *others) for part in parts_of(one)]
         saved.register_own_state(keep, self.inner, self.own_tensors, masters)
         made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
         shared.inner_settings = made.described
@@ -496,7 +500,7 @@ class Rounds:
         self._following.advance_to(self.pilot.position.steps)
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         self.session.sibling.once(self.copies.after_write)
-        if self.guard.take_refusal() | self.screen.take_reset(self.inner):
+        if self.guard.take_refusal(self._optimizers) | self.screen.take_reset(self._optimizers):
             self.reset_model()
 
     def reset_model(self) -> None:

@@ -64,13 +64,13 @@ class CheckResult:
 class Guard:
     """Withholds invalid contributions and heals corrupt state, for a whole island together."""
 
-    def __init__(self, shared: SharedOuter, inner: torch.optim.Optimizer, every: int) -> None:
+    def __init__(self, shared: SharedOuter, every: int) -> None:
         """Checks the state once in `every` rounds, or never if 0. Raises MisuseError if
         negative."""
         if every < 0:
             raise MisuseError(f"parity_every must be at least 0, not {every}")
         self.parity = Parity(every if shared.is_identical else 0)
-        self._shared, self._inner = shared, inner
+        self._shared = shared
         self._refusals = 0
         self._refused = self._healed = ""
 
@@ -153,10 +153,10 @@ class Guard:
             self._refused = refused
             self._shared.session.count("refused")
 
-    def take_refusal(self) -> bool:
+    def take_refusal(self, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
         """Returns whether a contribution was refused since the last call.
 
-        If so, it also clears the inner optimizer's state if that is not finite. Raises NotFinite
+        If so, it also clears each optimizer's state if that is not finite. Raises NotFinite
         after `MAX_REFUSALS` refusals in a row.
         """
         refused, self._refused = self._refused, ""
@@ -166,7 +166,7 @@ class Guard:
                 "look at its learning rate, data and hardware, and whether the model that is "
                 "trained is wrapped in DistributedDataParallel or fully_shard"
             )
-        if refused and self._shared.session.sibling.is_first and clear_if_broken(self._inner):
+        if refused and [one for one in optimizers if clear_if_broken(one)]:
             logger.error("the inner optimizer's state was not finite and was reset")
         return bool(refused)
 

@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import math
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -192,3 +193,18 @@ def test_an_optimizer_that_the_job_was_not_given_is_named(is_kept, caplog):
             descend(model, (adamw, muon))
             outer.step()
     assert caplog.text.count("Muon") == (not is_kept)
+
+
+@pytest.mark.parametrize("fault", [math.nan, 1e4])
+def test_a_fault_clears_the_moments_of_a_kept_optimizer(fault):
+    with atoll.join(ALONE) as session:
+        rest, _ = two_optimizers(model := Model(), 0.02)
+        kept = torch.optim.SGD([p for p in model.parameters() if p.ndim == 2], 1e-4, momentum=0.99)
+        outer = atoll.Auto(session, model, rest, keep={"matrices": kept}, **EXACT)
+        for step, _ in enumerate(session.batches(range(999), batch_size=1, steps=132)):
+            for state in kept.state.values() if step == 65 else ():
+                state["momentum_buffer"].mul_(fault)
+            descend(model, (rest, kept))
+            outer.step()
+        assert outer.progress.steps == 132
+    assert all(float(p.abs().max()) < 18 for p in outer.named_outer_parameters().values())

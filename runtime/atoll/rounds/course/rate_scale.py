@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from atoll.model.optimizers import averages_squares, is_normalized, unwrapped
+from atoll.model.optimizers import averages_squares, is_normalized, parts_of
 from atoll.rounds.course.settings import Adjustable, Settings
 
 if TYPE_CHECKING:
@@ -31,10 +31,6 @@ def beta2_for(beta2: float, gain: float) -> float:
     return max(beta2, min(1 - (1 - beta2) / gain**2, _MOST_BETA2)) if gain > 1 else beta2
 
 
-def _parts_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
-    return list(getattr(whole := unwrapped(optimizer), "optimizers", [whole]))  # as in torchtitan
-
-
 def _can_scale(optimizer: torch.optim.Optimizer) -> bool:
     has_hooks = hasattr(optimizer, "_optimizer_step_pre_hooks")
     return has_hooks and all(group.get("lr") is not None for group in optimizer.param_groups)
@@ -45,7 +41,7 @@ class RateScale(Adjustable):
 
     def __init__(self, inner: torch.optim.Optimizer, *, acts: bool) -> None:
         """`acts` is false if another peer of this process scales the same optimizer."""
-        self._is_possible = all(map(_can_scale, _parts_of(inner)))
+        self._is_possible = all(map(_can_scale, parts_of(inner)))
         self._acts = acts and self._is_possible
         self._unhooked: list[tuple[torch.optim.Optimizer, Callable[..., None]]] = []
         self._add(inner, has_gain=True)
@@ -60,7 +56,7 @@ class RateScale(Adjustable):
     def _add(self, optimizer: torch.optim.Optimizer, *, has_gain: bool) -> None:
         hook = partial(self._apply, has_gain=has_gain, has_beta2=averages_squares(optimizer))
         if self._acts:
-            self._unhooked += [(one, hook) for one in _parts_of(optimizer) if _can_scale(one)]
+            self._unhooked += [(one, hook) for one in parts_of(optimizer) if _can_scale(one)]
 
     @property
     def settings(self) -> Settings:

@@ -15,12 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.errors import Expelled
 from atoll.model import remote
+from atoll.model.optimizers import state_of
 from atoll.rounds.exchange import Mean
 from atoll.rounds.schedule import closes, round_of
 from atoll.rounds.screening import norms
 from atoll.rounds.screening.rule import SIZE_BYTES, History, sizes_in
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import torch
 
     from atoll.rounds.exchange import Exchange, Exchanged, Staged
@@ -148,7 +151,7 @@ class Screen:
             self._removal = f"{fault}, and that of round {self._fault_round + 1} was too large too"
         self._fault_round, self._recovered_at, self._is_new_fault = round_, math.inf, True
 
-    def take_reset(self, inner: torch.optim.Optimizer) -> bool:
+    def take_reset(self, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
         """Returns whether the model must be reset, and drops the moments that a fault has spoiled.
         Raises Expelled after a second fault."""
         session = self._shared.session
@@ -160,9 +163,10 @@ class Screen:
             )
         if self._is_new_fault:
             self._recovered_at = self._tally.steps + _RECOVERY_STEPS
-            if session.sibling.is_first:
-                remote.edit_optimizer(inner)
-                for key in [key for key, state in inner.state.items() if set(state) <= _MOMENTS]:
-                    del inner.state[key]
+            for optimizer in optimizers:
+                remote.edit_optimizer(optimizer)
+                states = state_of(optimizer)
+                for key in [key for key, state in states.items() if set(state) <= _MOMENTS]:
+                    del states[key]
         must_reset, self._must_reset, self._is_new_fault = self._must_reset, False, False
         return must_reset
