@@ -6,6 +6,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import logging
+import math
 from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -155,7 +156,7 @@ class SavedOuter(SavedState):
         return Snapshot(
             round=self.round,
             op_number=self.shared.op_number,
-            values=values | self._description.values(),
+            values=values | self._description.values() | {"peaks": list(self.shared.peaks)},
             groups=groups | self._description.groups(),
             lease=self._state.lend(host_only=True),
             ready=self._state.write_back(),
@@ -248,6 +249,9 @@ class SavedOuter(SavedState):
         for note in resumed.notes if self._session.shard == 0 else ():
             logger.warning("%s", note)
         self._description.compare(values)
+        if peaks := values.get("peaks"):  # Older checkpoints have none.
+            is_alike = len(peaks) == self.shared.fragments
+            self.shared.peaks = peaks if is_alike else [math.hypot(*peaks)] * self.shared.fragments
         self.shared.load_position(resumed.values)
         self.shared.adopt_received()
 

@@ -131,6 +131,9 @@ class SharedOuter(JobState):
         for fragment, buffer in zip(layout.fragments, self.state.current, strict=True):
             fragment.gather(buffer.theta)
         self.op_number = self.index = 0
+        self.peaks = [0.0] * self.fragments
+        """The largest accepted norm of each fragment's Delta. Exchanges tell it to joiners, and
+        checkpoints to a job that resumes."""
         self.inner_settings: Settings = {}
         self.digest = ""
         self.attached = AttachedModel(

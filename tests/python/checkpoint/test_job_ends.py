@@ -102,6 +102,15 @@ def test_a_stop_in_mid_round_keeps_the_moments_and_the_rounds_own_rate(tmp_path)
     assert (began["round"], began["has_moments"], began["lr"]) == (3, True, lr)
 
 
+def test_a_resumed_job_still_knows_how_far_a_fresh_optimizer_moves(tmp_path):
+    converges = "if done == 3: inner.param_groups[0]['lr'] = 1e-6"
+    _, url = Run(tmp_path, "DiLoCo", 5, "", step=converges).ends(0)
+    is_fresh = "if island == 'island-1': inner.param_groups[0]['lr'] = 0.01"
+    resumed = Run(tmp_path, "DiLoCo", 9, name="resumed", step=is_fresh, CHECKPOINT_URL=url)
+    assert resumed.ends(0) == (9, url)
+    assert not resumed.events("outlier")
+
+
 @pytest.mark.parametrize("kind", ["StreamingDiLoCo", "replicas"])
 def test_ctrl_c_waits_for_the_slow_checkpoint_of_a_script_that_hangs(tmp_path, kind):
     slow = "before_each_file(lambda: time.sleep(0.9))"  # In all, longer than any deadline.

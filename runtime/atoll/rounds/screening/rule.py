@@ -88,6 +88,12 @@ def outliers(sizes: Sequence[Size], weights: Sequence[float]) -> dict[int, float
         found |= more
 
 
+def peak_after(sizes: Sequence[Size], weights: Sequence[float]) -> float:
+    """Returns the job's largest accepted norm after an exchange in which outliers had weight 0."""
+    accepted = (size.norm for size, weight in zip(sizes, weights, strict=True) if weight > 0)
+    return max([*(size.peak for size in sizes), *accepted])
+
+
 def _limit(rank: int, sizes: Sequence[Size], active: set[int]) -> float:
     own, peak = sizes[rank], max(size.peak for size in sizes)
     if norms := [size.after(own.steps) for size in _comparable(rank, sizes, active)]:
@@ -122,6 +128,10 @@ class History:
         self._peak = 0.0
         self._last = (0.0, 0)
 
+    def recall(self, peak: float) -> None:
+        """Learns of an accepted norm from before this history began."""
+        self._peak = max(self._peak, peak)
+
     def size_of(self, norm: float, steps: int) -> Size:
         """Returns what to send with a Delta."""
         self._last = (norm, steps)
@@ -142,7 +152,7 @@ class History:
         """Learns from an exchange in which this island had `rank`, and outliers had weight 0."""
         own = sizes[rank]
         active = {other for other, weight in enumerate(weights) if weight > 0}
-        self._peak = max([*(size.peak for size in sizes), *(sizes[one].norm for one in active)])
+        self._peak = peak_after(sizes, weights)
         # A lone island cannot tell a lasting change from a fault, so it believes the second time.
         if not (rank in active or len(sizes) == 1) or not 0 < own.norm < math.inf:
             return

@@ -19,7 +19,7 @@ from atoll.model.optimizers import state_of
 from atoll.rounds.exchange import Mean
 from atoll.rounds.schedule import closes, round_of
 from atoll.rounds.screening import norms
-from atoll.rounds.screening.rule import SIZE_BYTES, History, sizes_in
+from atoll.rounds.screening.rule import SIZE_BYTES, History, peak_after, sizes_in
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,6 +75,7 @@ class Screen:
         """Runs the exchange, given the island's sum of `measure`. Also returns whether its result
         is free of outliers."""
         exchange, history, sample = self._exchange, self._histories[staged.fragment], None
+        history.recall(self._shared.peaks[staged.fragment])
         if staged.index == self._forfeited:
             staged.leave_out()
         if staged.weight > 0:
@@ -133,6 +134,8 @@ class Screen:
         """Takes note of an op's outcome. `launched` is the index of the next op."""
         if not math.isnan(exchanged.norm):
             self._measured[staged.fragment] = exchanged.norm, exchanged.agreement
+        if staged.compared is not None and math.isfinite(peak := peak_after(*staged.compared[1:])):
+            self._shared.peaks[staged.fragment] = peak
         if staged.exceeded is None:
             return
         round_ = round_of(staged.index, self._fragments)
