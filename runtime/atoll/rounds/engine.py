@@ -159,7 +159,7 @@ class Rounds:
         shared.inner_settings = made.described
         saved.first_settings = shared.course.plan_of(0).changed
         if resume_from is not None:
-            shared.resume_from(resume_from)
+            saved.resume_from(resume_from)
         shared.read_checkpoint = self.saved.read_nearby
         self.session.attach(self, shared, saved)
         self.exchange.on_joined()

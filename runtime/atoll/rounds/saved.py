@@ -98,6 +98,21 @@ class SavedOuter(SavedState):
                 masters=masters,
             )
 
+    def resume_from(self, state: Mapping[str, Any]) -> None:
+        """Calls `SharedOuter.resume_from` with what a script or a trainer has saved. Changed
+        settings take effect as after a checkpoint of atoll's."""
+        has_vectors, own = state.get("position") is None, self._state.settings
+        values = state if has_vectors else state["position"]
+        if isinstance(values, int) or values.get("settings", own) == own:
+            self.shared.resume_from(state)
+            return
+        values = values if has_vectors else self.shared.values() | values
+        resumed = self._resumed({**values, "identity": {**values["settings"], "parameters": None}})
+        self.shared.resume_from(
+            resumed.values if has_vectors else {"position": resumed.values}, resumed.kinds
+        )
+        self._tell(resumed.notes)
+
     # --- called by checkpoints (atoll.checkpoint) -------------------------------------------------
 
     @property
@@ -246,8 +261,7 @@ class SavedOuter(SavedState):
                     self._layout.divide(self._undivided[group], targets)
             self._undivided = None
         resumed, self.knew_inner = self._resumed(values), "inner" in values.get("course", {})
-        for note in resumed.notes if self._session.shard == 0 else ():
-            logger.warning("%s", note)
+        self._tell(resumed.notes)
         self._description.compare(values)
         if peaks := values.get("peaks"):  # Older checkpoints have none.
             is_alike = len(peaks) == self.shared.fragments
@@ -297,6 +311,10 @@ class SavedOuter(SavedState):
         self._own.restored_moments(self._session.island)
 
     # --- internals --------------------------------------------------------------------------------
+
+    def _tell(self, notes: Sequence[str]) -> None:
+        for note in notes if self._session.shard == 0 else ():
+            logger.warning("%s", note)
 
     def _groups_to_read(self, kinds: Sequence[str]) -> dict[str, dict[str, torch.Tensor]]:
         """Returns the receive buffers' tensors of these kinds, and zeroes the others."""

@@ -265,15 +265,18 @@ class SharedOuter(JobState):
 
     def state_dict(self) -> dict[str, Any]:
         held = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
-        return {name: tensor.to("cpu", copy=True) for name, tensor in held} | self.values()
+        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in held}
+        return tensors | self.values() | {"settings": self.state.settings}
 
     def position(self) -> dict[str, Any]:
-        """Returns the job's place in its rounds and its data, as JSON values."""
+        """Returns the job's place in its rounds and its data, and its settings, as JSON values."""
         values = self.values()
-        return {name: values[name] for name in _POSITION if name in values}
+        place = {name: values[name] for name in _POSITION if name in values}
+        return place | {"settings": self.state.settings}
 
-    def resume_from(self, state: Mapping[str, Any]) -> None:
-        """Loads an earlier `state_dict()`. Raises MisuseError if it is for a different model.
+    def resume_from(self, state: Mapping[str, Any], kinds: Sequence[str] = ()) -> None:
+        """Loads an earlier `state_dict()`, or only these `kinds` of its vectors. Raises MisuseError
+        if it is for a different model.
 
         `{"position": position()}` goes on from the model's own parameters instead. In place of the
         position it may hold the number of steps that the model has had.
@@ -286,10 +289,21 @@ class SharedOuter(JobState):
         if position is not None:
             known = {name: position[name] for name in _POSITION if name in position}
             self.load_position(self.values() | known)
+            # An older position names no settings, and may count the ops of other fragments.
+            last = self.round * self.fragments
+            self.index = self.index if last - self.fragments < self.index <= last else last
             return
+        stored = sum(name.partition(".")[0] == "theta" for name in state)
+        if stored not in (0, self.fragments):
+            raise errors.MisuseError(
+                f"the resumed state was saved with fragments={stored}, and this script has "
+                f"{self.fragments}; keep that number, or resume from atoll's own checkpoint"
+            )
         mine = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         try:
             for name, tensor in mine:
+                if kinds and name.partition(".")[0] not in kinds:
+                    continue
                 if state[name].shape != tensor.shape:
                     raise ValueError(f"{name} has {state[name].numel()} elements")
                 tensor.copy_(state[name])
