@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -43,7 +44,7 @@ class SameWidth:
         if file.name in self._checked:
             return
         if self._files.cheap_random_reads:
-            offset, read = 0, self._files.beside(file, ".bin", _SAMPLE_BYTES)
+            offset, read = 0, self._files.beside(file, PurePath(file.name).suffix, _SAMPLE_BYTES)
         elif len(read) < min(_SAMPLE_BYTES, file.size) and not self._agrees(read[-offset % 8 :]):
             offset, read = 0, memoryview(bytearray(min(_SAMPLE_BYTES, file.size)))
             self._files.read(file, 0, read)
@@ -164,8 +165,13 @@ def _raw(files: Files, file: DataFile, given: np.dtype[Any] | None) -> ArrayLayo
     return raw_layout(name, file.size, dtype)
 
 
-def npy_segments(files: Files) -> ArraySegments:
-    """Opens `.npy` files as segments. Raises DataError for a malformed file."""
+def npy_segments(files: Files, dtype: str | None) -> ArraySegments:
+    """Opens `.npy` files as segments. Raises DataError for a malformed file.
+
+    Files without a header may be damaged ones, so they count as raw tokens only with a `dtype`.
+    """
+    if dtype and not _head(files, files.listing[0]).startswith(np.lib.format.MAGIC_PREFIX):
+        return bin_segments(files, dtype)
 
     def layout(file: DataFile) -> ArrayLayout:
         return npy_layout(files.url(file), _head(files, file), file.size)

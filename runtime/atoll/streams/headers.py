@@ -38,11 +38,18 @@ _MAX_TOKEN = 1 << 20
 
 _CONTAINERS = {
     b"PK\3\4": "a zip archive, as torch.save and numpy.savez write",
-    b"\x28\xb5\x2f\xfd": "compressed with zstandard",
+    b"[(]\xb5\x2f\xfd": "compressed with zstandard",
     b"\x1f\x8b\x08\0": "compressed with gzip",
     b"\x1f\x8b\x08\x08": "compressed with gzip",
+    b"\xfd7zXZ\0": "compressed with xz",
+    b"BZh.1AY&SY": "compressed with bzip2",
     b"version https://git-lfs": "a pointer of Git LFS",
+    b"\x80[\4\5]\x95...\0{5}|\x80\2\x8a\nl\xfc": "a pickle",
+    b'....\0{4}[{]"[ -~]{2}': "a safetensors file",
+    b"\x89HDF\r\n": "an HDF5 file",
+    b"LITPKDS": "a chunk of Lit-GPT's packed data",
 }
+"""Patterns for the first bytes of files that hold something else than plain tokens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +78,7 @@ def declared_layout(name: str, head: bytes, size: int, index: bytes) -> ArrayLay
     if head.startswith(np.lib.format.MAGIC_PREFIX):
         return npy_layout(name, head, size)
     for magic, what in _CONTAINERS.items():
-        if head.startswith(magic):
+        if re.match(magic, head, re.DOTALL):
             raise DataError(f"{name}: is {what}; write the tokens themselves, with numpy.save")
     if len(head) >= LLMC_BYTES and head[0] and not any(head[12:LLMC_BYTES]):
         count, rest = int.from_bytes(head[8:12], "little"), size - LLMC_BYTES
@@ -113,12 +120,19 @@ def apparent_dtype(sample: bytes) -> np.dtype[Any] | None:
     if np.count_nonzero(np.frombuffer(sample, "<u2", len(sample) // 2)) < _MIN_TOKENS_TO_GUESS:
         return None
     text = sample.decode(errors="replace")[3:-3]
-    is_text = " " in text and "\n" in text and not re.search("[\0-\x08\x0e-\x1a\ufffd]", text)
+    # A few repeated tokens, such as padding, can be printable by chance.
+    has_words = {" ", "\n"} <= {*text} or (len({*text}) > 8 and re.search("[ \n,]", text))
+    is_text = has_words and not re.search("[\0-\x08\x0e-\x1a\ufffd]", text)
     return np.dtype("u1" if is_text else "<u2")
 
 
 def npy_layout(name: str, head: bytes, size: int) -> ArrayLayout:
     """Returns the layout of an `.npy` file from its `head`. Raises DataError if it is unusable."""
+    if len(head) == HEAD_BYTES and not head.startswith(np.lib.format.MAGIC_PREFIX):
+        raise DataError(
+            f"{name}: has no .npy header; if it holds raw tokens, as numpy.memmap writes them, "
+            "give their type with dtype=, or let the name end in .bin"
+        )
     file = io.BytesIO(head)
     try:
         version = np.lib.format.read_magic(file)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -23,6 +25,7 @@ from atoll.streams.stream import TokenStream
 if TYPE_CHECKING:
     from atoll.data.order import Integers
 
+logger = logging.getLogger(__name__)
 
 _CACHED_ROW_GROUPS = 3
 """The number of row groups that the cache must hold: a window may span two, while a third is
@@ -54,6 +57,7 @@ def open_stream(
 ) -> OpenedStream:
     """Indexes the files. The arguments and errors are those of `TokenFiles`."""
     suffix = _suffix(files.listing)
+    _warn_of_held_out(files.listing)
     runs = None
     segments: Segments
     if suffix == ".parquet":
@@ -69,7 +73,7 @@ def open_stream(
     else:
         from atoll.streams.arrays import bin_segments, npy_segments
 
-        segments = npy_segments(files) if suffix == ".npy" else bin_segments(files, dtype)
+        segments = (npy_segments if suffix == ".npy" else bin_segments)(files, dtype)
         blocks = _make_blocks(segments.tokens, segments.dtype, length, targets)
     return OpenedStream(
         stream=TokenStream(segments, vocabulary),
@@ -92,6 +96,19 @@ def _suffix(listing: Sequence[DataFile]) -> str:
         f"{', '.join(sorted(suffixes))} files cannot be in one data set; make one of each, and an "
         "atoll.Mixture of them"
     )
+
+
+def _warn_of_held_out(listing: Sequence[DataFile]) -> None:
+    """nanoGPT, llm.c and `datasets` write all splits into one folder."""
+    words = {file.name: set(re.findall("[a-z]+", file.name.lower())) for file in listing}
+    train = next((name for name in words if "train" in words[name]), None)
+    held_out = (name for name in words if words[name] & {"val", "valid", "validation", "test"})
+    if train and (name := next((one for one in held_out if "train" not in words[one]), None)):
+        logger.warning(
+            "%s is read together with %s, so it is not held out; to leave it out, name the files "
+            "with a glob such as *train*",
+            *(name, train),
+        )
 
 
 def _check_cache_size(groups: RowGroups, cache: DiskCache) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -17,6 +18,8 @@ import numpy as np
 from atoll.errors import DataError, MisuseError
 from atoll.streams.files import DataFile, Files, map_files
 from atoll.streams.segments import Tokens, copy_checked, token_dtype
+
+logger = logging.getLogger(__name__)
 
 _DEFAULT_COLUMNS = ("input_ids", "tokens", "token_ids")
 """Column names to try, in order, if a file has several integer columns."""
@@ -41,6 +44,7 @@ class RowGroup:
     tokens: int
     dtype: np.dtype[Any]
     column: str
+    is_padded: bool
 
 
 class RowGroups:
@@ -60,6 +64,12 @@ class RowGroups:
         self.all = tuple(group for groups in by_file for group in groups)
         self.tokens = np.array([group.tokens for group in self.all], dtype=np.int64)
         self.dtype = token_dtype({group.dtype for group in self.all if group.tokens})
+        if padded := next((group for group in self.all if group.is_padded), None):
+            logger.warning(
+                "%s: its attention_mask has zeros, and padding is read like other tokens; tokenize "
+                "without padding",
+                files.url(padded.file),
+            )
 
     def name(self, segment: int) -> str:
         """Returns the file's name for messages."""
@@ -115,7 +125,7 @@ def _row_groups(files: Files, file: DataFile, column: str | None) -> list[RowGro
         for index in range(metadata.num_row_groups):
             group = metadata.row_group(index)
             leaves = [group.column(at) for at in range(group.num_columns)]
-            (leaf,) = (each for each in leaves if each.path_in_schema.split(".")[0] == chosen)
+            leaf, mask = _leaf(leaves, chosen), _leaf(leaves, "attention_mask")
             # Parquet counts an empty list as one null value.
             statistics = leaf.statistics
             nulls = statistics.null_count if statistics and statistics.has_null_count else 0
@@ -127,9 +137,16 @@ def _row_groups(files: Files, file: DataFile, column: str | None) -> list[RowGro
                     tokens=0 if dtype == _NULL_DTYPE else leaf.num_values - nulls,
                     dtype=dtype,
                     column=chosen,
+                    is_padded=bool(mask and mask.statistics and mask.statistics.min == 0),
                 )
             )
     return groups
+
+
+def _leaf(leaves: list[Any], column: str) -> Any:
+    """Returns the chunk with a column's values, or None. Lists add levels to its path."""
+    named = (each for each in leaves if f"{each.path_in_schema}.".startswith(f"{column}."))
+    return min(named, key=lambda each: len(each.path_in_schema), default=None)
 
 
 def _column(name: str, schema: Any, wanted: str | None) -> tuple[str, np.dtype[Any]]:
@@ -144,13 +161,24 @@ def _column(name: str, schema: Any, wanted: str | None) -> tuple[str, np.dtype[A
         elif pyarrow.types.is_null(type_):
             integers[field.name] = _NULL_DTYPE
     if wanted is None:
-        usual = [each for each in _DEFAULT_COLUMNS if each in integers]
-        wanted = next(iter(usual or integers), None) if usual or len(integers) == 1 else None
+        usual = (each for each in _DEFAULT_COLUMNS if each in integers)
+        wanted = next(usual, None) or _only_column(schema, list(integers))
     if wanted is None or wanted not in integers:
         available = ", ".join(f"{field.name} ({field.type})" for field in schema)
-        which = "no column" if wanted is None else f"no column {wanted}"
-        raise DataError(f"{name}: {which} of integers; say column=..., it has {available}")
+        problem = f"{wanted} of integers;" if wanted else "of tokens; tokenize the text, or"
+        raise DataError(f"{name}: no column {problem} say column=..., it has {available}")
     return wanted, integers[wanted]
+
+
+def _only_column(schema: Any, integers: list[str]) -> str | None:
+    """Returns the only column of integers, unless it just describes another: a mask beside tokens
+    that cannot be read, or one number for each text, such as its length."""
+    import pyarrow
+
+    if len(integers) != 1 or set(schema.names) & {*_DEFAULT_COLUMNS}:
+        return None
+    has_lists = hasattr(schema.field(integers[0]).type, "value_type")
+    return integers[0] if has_lists or all(map(pyarrow.types.is_primitive, schema.types)) else None
 
 
 class _RangeFile(io.RawIOBase):

@@ -66,8 +66,10 @@ class TokenFiles:
             targets: If true, a sample is a pair (x, y) where `y[t]` is the token after `x[t]`.
             dtype: The token type of `.bin` files, such as "uint16" or "int64". By default it is
                 taken from a header or a Megatron `.idx` file, or detected from the first tokens.
+                `.npy` files without a header need it.
             column: The token column of Parquet files. Defaults to `input_ids`, `tokens` or
-                `token_ids`, or else to the only integer column.
+                `token_ids`, or else to the only integer column, unless that has one number for
+                each text.
             vocabulary: If given, every token must be less than this.
             storage_options: Options for the fsspec driver.
             cache: A local folder for fetched and decoded data.

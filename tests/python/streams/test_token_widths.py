@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import argparse
 import gzip
+import json
+import lzma
+import pickle
 import struct
 from pathlib import Path
 
 import fsspec
 import numpy as np
 import pytest
+import safetensors.numpy
 import torch
 
 import atoll
@@ -65,7 +69,15 @@ def test_a_dtype_against_the_content_is_named(read, caplog):
     assert "a.bin: looks like int64, but is read with dtype='uint16'" in caplog.text
 
 
+TOKENS = random_tokens(50_000, "int32")
 REFUSED = {
+    "a.bin: is a pickle": {"a.bin": pickle.dumps(TOKENS)},
+    "a.bin: is a safetensors file": {"a.bin": safetensors.numpy.save({"tokens": TOKENS})},
+    "a.bin: is compressed with xz": {"a.bin": lzma.compress(bytes(TOKENS))},
+    "a.bin: is a chunk of": {"a.bin": b"LITPKDS" + struct.pack("<QBQ", 1, 4, 3000) + bytes(TOKENS)},
+    "json.bin: holds text": {"json.bin": json.dumps(TOKENS.tolist()).encode()[:9000]},
+    "lines.bin: holds text": {"lines.bin": "\n".join(map(str, TOKENS)).encode()[:9000]},
+    "a.npy: has no .npy header; .* dtype=": {"a.npy": TOKENS},
     "a.bin: holds float32": {"a.bin": random_tokens(50_000, "float32")},
     "a.bin: holds float64": {"a.bin": random_tokens(50_000, "float64")},
     "a.bin: holds text": {"a.bin": Path(argparse.__file__).read_bytes()[:9000]},
@@ -87,3 +99,50 @@ REFUSED = {
 def test_what_cannot_be_read_is_named(read, cause):
     with pytest.raises(DataError, match=cause):
         read(REFUSED[cause])
+
+
+def test_raw_tokens_in_npy_files_are_read_with_a_dtype(read, caplog):
+    """`numpy.memmap` writes such files."""
+    assert read({"a.npy": TOKENS, "b.npy": TOKENS}, dtype="uint32") == [*TOKENS, *TOKENS]
+    assert not caplog.text
+    read({"a.npy": TOKENS, "b.npy": TOKENS}, dtype="uint16")
+    assert "a.npy: looks like uint32" in caplog.text
+
+
+def test_held_out_files_among_training_files_are_named(read, caplog):
+    read({"train.bin": TOKENS, "interval.bin": TOKENS})
+    assert not caplog.text
+    read({"web_val_000.bin": TOKENS})
+    assert "web_val_000.bin is read together with train.bin" in caplog.text
+
+
+def parquet_of(columns):
+    pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    file = pyarrow.BufferOutputStream()
+    parquet.write_table(pyarrow.table(columns), file)
+    return {"a.parquet": file.getvalue()}
+
+
+NO_TOKENS = {
+    "counts": {"text": ["a text"] * 3000, "token_count": TOKENS},
+    "a mask": {"input_ids": [TOKENS * 1.0], "attention_mask": [TOKENS * 0 + 1]},
+    "lengths": {"ids": [[[1, 2]]] * 3000, "length": TOKENS},
+}
+
+
+@pytest.mark.parametrize("kind", NO_TOKENS)
+def test_other_integers_of_a_parquet_file_are_not_taken_for_tokens(read, kind):
+    with pytest.raises(DataError, match="no column of tokens; tokenize the text, or say column="):
+        read(parquet_of(NO_TOKENS[kind]))
+
+
+@pytest.mark.parametrize("columns", [{"id": TOKENS}, {"text": ["a"], "gpt2.ids": [TOKENS]}])
+def test_a_parquet_column_of_any_name_is_found(read, columns):
+    assert read(parquet_of(columns)) == TOKENS.tolist()
+
+
+@pytest.mark.parametrize("is_padded", [False, True])
+def test_padding_in_a_parquet_file_is_named(read, caplog, is_padded):
+    mask = [1] * 2999 + [int(not is_padded)]
+    read(parquet_of({"input_ids": [TOKENS], "attention_mask": [mask]}))
+    assert ("a.parquet: its attention_mask has zeros" in caplog.text) == is_padded
