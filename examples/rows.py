@@ -16,6 +16,7 @@ Sample = dict[str, list[int]]
 Messages = list[dict[str, str]]
 
 IGNORED = -100  # the label of a token that the loss leaves out
+CLOSING_TOKENS = 2  # A template may end a whole conversation with so many tokens.
 QUESTIONS = ("prompt", "instruction", "question", "context", "input")
 ANSWERS = ("completion", "response", "answer", "output")
 ROLES = {"human": "user", "gpt": "assistant"} | {r: r for r in ("system", "user", "assistant")}
@@ -93,14 +94,20 @@ def _samples(row: Any, tokenizer: Any, length: int) -> list[Sample]:
     answers = [at for at, one in enumerate(content) if at and one["role"] == "assistant"]
     if not answers:
         raise ValueError('no question is followed by a message with the role "assistant"')
-    tokens = chat(content[: answers[-1] + 1], tokenizer)
-    labels = [IGNORED] * len(tokens)
-    for at in answers:
-        begin, end = (_shared(tokens, chat(content[:n], tokenizer)) for n in (at, at + 1))
-        labels[begin:end] = tokens[begin:end]
-    if set(labels[:length]) == {IGNORED}:
+    samples: list[Sample] = []
+    tokens: list[int] = []
+    for at in reversed(answers):
+        asked, answered = (chat(content[:n], tokenizer) for n in (at, at + 1))
+        # Some templates rewrite an answer once another follows. It then needs a sample of its own.
+        if not tokens or _shared(tokens, answered) < len(answered) - CLOSING_TOKENS:
+            tokens = answered
+            samples.insert(0, {"input_ids": tokens, "labels": [IGNORED] * len(tokens)})
+        begin, end = _shared(tokens, asked), _shared(tokens, answered)
+        samples[0]["labels"][begin:end] = tokens[begin:end]
+    fitting = [one for one in samples if set(one["labels"][:length]) != {IGNORED}]
+    if not fitting:
         raise ValueError(f"the question alone fills --length {length}; the row needs {len(tokens)}")
-    return [{"input_ids": tokens, "labels": labels}]
+    return fitting
 
 
 def _shared(one: list[int], other: list[int]) -> int:

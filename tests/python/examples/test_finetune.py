@@ -66,6 +66,19 @@ def read(folder, tmp_path):
     return read
 
 
+def test_every_answer_is_learned_if_the_template_rewrites_earlier_ones(folder, tmp_path):
+    """Templates of reasoning models, such as Qwen3's, give only the last answer a thought."""
+    thought = "{% if loop.last and m.role == 'assistant' %}<think></think>{% endif %}"
+    tokenizer = hf.AutoTokenizer.from_pretrained(folder / "model")
+    tokenizer.chat_template = TEMPLATE.replace("{{ m.content }}", thought + "{{ m.content }}")
+    (tmp_path / "rows.jsonl").write_text(lines([{"messages": turns(*PAIRS[0], *PAIRS[1])}]))
+    learned = [
+        tokenizer.decode([token for token in one["labels"] if token != rows.IGNORED])
+        for one in rows.read(tmp_path / "rows.jsonl", tokenizer, 200)
+    ]
+    assert learned == ["<think></think>In Boston<end>", "<think></think>7<end>"]
+
+
 SHARE_GPT = {"role": "from", "content": "value", "names": ("human", "gpt")}
 SPELLINGS = {
     "clean": lines(ROWS),
