@@ -15,7 +15,7 @@ from atoll_launcher.watch.plain import scaled_bytes
 
 @click.command(epilog="Exit code 6 when no whole checkpoint is there.")
 @click.argument("checkpoint", metavar="CHECKPOINT")
-@click.option("--to", type=Path, required=True, metavar="FOLDER", help="A new folder.")
+@click.option("--to", type=Path, required=True, metavar="FOLDER", help="A new or empty folder.")
 @click.option(
     "--model",
     metavar="FOLDER|NAME",
@@ -24,7 +24,12 @@ from atoll_launcher.watch.plain import scaled_bytes
 )
 @click.option("--merge", is_flag=True, help="Write an adapter and its base as one whole model.")
 @click.option("--plain", is_flag=True, help="Write only the trained tensors, by the job's names.")
-def export(checkpoint: str, to: Path, model: str | None, merge: bool, plain: bool) -> int:
+@click.option(
+    "--round", "round_", type=int, metavar="ROUND", help="A stored round.  [default: the newest]"
+)
+def export(
+    checkpoint: str, to: Path, model: str | None, merge: bool, plain: bool, round_: int | None
+) -> int:
     """Write a checkpoint's model or adapter as a Hugging Face folder.
 
     CHECKPOINT is a single checkpoint, or a job's folder or URL to use its newest intact one.
@@ -41,6 +46,7 @@ def export(checkpoint: str, to: Path, model: str | None, merge: bool, plain: boo
             model=model,
             merge=merge,
             plain=plain,
+            round=round_,
             on_damaged=warn_damaged,
         )
     except CheckpointError as error:

@@ -22,6 +22,8 @@ __all__ = ["BUFFERS", "GROUP", "WEIGHTS", "Exported", "export"]
 
 _GENERATION_CONFIG = "generation_config.json"
 _MODEL_CONFIGS = {CONFIG, _GENERATION_CONFIG}
+_OPENED_FIRST = {CONFIG, ADAPTER_CONFIG}
+_DRAFT = ".tmp-"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +54,9 @@ def export(
     on_damaged: Callable[[str, str], None],
     merge: bool = False,
     plain: bool = False,
+    round: int | None = None,
 ) -> Exported:
-    """Writes the folder `to` atomically. The job may still be running.
+    """Writes the folder `to`, which loads only once it is whole. The job may still be running.
 
     Args:
         url: A job's checkpoint URL, whose newest whole checkpoint is exported, or the URL of one
@@ -64,6 +67,7 @@ def export(
         on_damaged: Called with (name, problem) for each checkpoint that is skipped.
         merge: Write an adapter and its base as one whole model.
         plain: Write only the checkpoint's tensors, under the names that they had in the job.
+        round: Export the checkpoint of this round, and not the newest.
 
     Raises:
         MisuseError: `to`, `model` or `url` is the wrong kind of folder, or the result would not be
@@ -71,7 +75,7 @@ def export(
         CheckpointError: There is no whole checkpoint.
         ConfigError: The URL is unusable.
     """
-    if to.exists() and (not to.is_dir() or any(to.iterdir())):
+    if to.exists() and (not to.is_dir() or _contents(to)):
         raise MisuseError(f"{to} is there already; name a new or an empty folder")
     if plain and (merge or model):
         raise MisuseError("--plain cannot be combined with --model or --merge")
@@ -79,15 +83,21 @@ def export(
     if ADAPTER_CONFIG in base.files:
         name = parsed(base.files, ADAPTER_CONFIG).get("base_model_name_or_path")
         base, start = Base(name, is_given=True), base
-    trained = load_newest(url, on_damaged)
+    trained = load_newest(url, round, on_damaged)
     if base.name is None:
         base = Base(trained.base, is_given=False)
     to = to.resolve()
-    draft = _Draft(to.parent / f".tmp-{to.name}-{secrets.token_hex(4)}", trained, base, start)
+    # An existing folder is filled, because it may be a mount point or a shell's working folder.
+    home = to if to.exists() else to.parent
+    draft = _Draft(home / f"{_DRAFT}{to.name}-{secrets.token_hex(4)}", trained, base, start)
     try:
         added = draft.write_plain(with_base=False) if plain else draft.write(merge=merge)
         draft.make_durable()
-        os.replace(draft.folder, to)  # This also replaces an empty folder.
+        if home == to:
+            for path in sorted(draft.folder.iterdir(), key=lambda path: path.name in _OPENED_FIRST):
+                path.rename(to / path.name)
+        else:
+            draft.folder.rename(to)
     finally:
         shutil.rmtree(draft.folder, ignore_errors=True)
     weights = sorted(to.glob("*.safetensors"))
@@ -97,10 +107,15 @@ def export(
         nbytes=sum(path.stat().st_size for path in weights),
         added=added,
         weights=tuple(path.name for path in weights),
-        beside=tuple(sorted(path.name for path in to.iterdir() if path not in weights)),
+        beside=tuple(sorted(path.name for path in _contents(to) if path not in weights)),
         base=base.name,
         warnings=tuple(draft.warnings),
     )
+
+
+def _contents(folder: Path) -> list[Path]:
+    """Omits drafts of killed exports, and what a new file system has."""
+    return [path for path in folder.iterdir() if not path.name.startswith((_DRAFT, "lost+found"))]
 
 
 class _Draft:
@@ -110,6 +125,11 @@ class _Draft:
         folder.mkdir(parents=True)
         self.folder, self._trained, self._base, self._start = folder, trained, base, start
         self.warnings: list[str] = []
+        if lost := trained.buffers - trained.tensors.keys():
+            self.warnings.append(
+                f"the job's values of {len(lost)} buffers ({min(lost)} first) are not exported: "
+                "islands do not share them, and the checkpoint has no island's own part"
+            )
 
     def write(self, *, merge: bool) -> int:
         trained, base = self._trained, self._base
@@ -131,7 +151,7 @@ class _Draft:
         if added is None and is_adapter:
             raise MisuseError(
                 "an adapter's export needs peft, and a release of transformers that has the "
-                "model's class; install them, or use --plain"
+                "model's class; install them, or use --plain, as for a model with custom code"
             )
         if added is None:
             needs_base = base.name is not None and bool(trained.frozen)
@@ -187,13 +207,19 @@ class _Draft:
             self._check_quantized(is_described="quantization_config" in own)
         problems = []
         with pretrained.library_calls():
-            for blueprint in filter(None, map(Blueprint.of, (own, given))):
+            for blueprint in filter(None, (Blueprint.of(own, trained.parent), Blueprint.of(given))):
                 try:
                     if not is_adapter:
                         return pretrained.write_model(trained, blueprint, base, self.folder)
-                    return pretrained.write_adapter(
+                    added = pretrained.write_adapter(
                         trained, blueprint, base, self.folder, start=self._start, merge=merge
                     )
+                    if not merge and (changes := pretrained.changed_settings(blueprint, base)):
+                        self.warnings.append(
+                            "an adapter's folder does not hold the job's configuration; load the "
+                            f"base with {', '.join(changes)}, or use --merge"
+                        )
+                    return added
                 except DoesNotFit as error:
                     problems.append(error)
         if problems and (is_adapter or not own or Blueprint.of(own)):

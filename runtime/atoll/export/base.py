@@ -18,6 +18,11 @@ WEIGHTS = "model.safetensors"
 _SUFFIXES = (".json", ".jinja", ".model", ".py", ".txt", ".spm", ".tiktoken", ".codes")
 """Files copied from the base model: configurations, tokenizers, templates and custom code."""
 
+_NESTED = ("additional_chat_templates/*.jinja", "*_Pooling/config.json")
+"""The files in subfolders that tokenizers and sentence-transformers read."""
+
+_OF_OLD_WEIGHTS = (".index.json", "trainer_state.json")
+
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 
 
@@ -43,6 +48,8 @@ class Base:
         try:
             from huggingface_hub import snapshot_download
 
+            # The hub's client warns if no file matches.
+            snapshot_download(self.name, allow_patterns=[*_NESTED, CONFIG, ADAPTER_CONFIG])
             return Path(
                 snapshot_download(self.name, allow_patterns=patterns, ignore_patterns="*/*")
             )
@@ -57,14 +64,16 @@ class Base:
         """All files but the weights. Raises MisuseError."""
         if self.name is None:
             return {}
+        folder, patterns = self.folder(), [*(f"*{suffix}" for suffix in _SUFFIXES), *_NESTED]
         files = {
-            path.name: path.read_bytes()
-            for path in sorted(self.folder().iterdir())
-            if path.is_file() and path.suffix in _SUFFIXES and not path.name.endswith(".index.json")
+            str(path.relative_to(folder)): path.read_bytes()
+            for pattern in patterns
+            for path in folder.glob(pattern)
+            if path.is_file() and not path.name.endswith(_OF_OLD_WEIGHTS)
         }
         if not files.keys() & {CONFIG, ADAPTER_CONFIG}:
             raise MisuseError(
-                f"{self.name} has no config.json; name a folder that save_pretrained wrote"
+                f"{self.name} has no config.json; give --model a folder that save_pretrained wrote"
             )
         return files
 

@@ -23,7 +23,8 @@ from atoll.checkpoint.manifest import DESCRIPTION
 from atoll.checkpoint.pieces import pieces_of
 from atoll.errors import MisuseError
 from atoll.export import flat_parameters
-from atoll.model.tensors import local_of, modules_of, parameters_of
+from atoll.model.buffers import MAX_BYTES
+from atoll.model.tensors import buffers_of, local_of, modules_of, parameters_of
 from atoll.rounds.frozen import digest_of
 
 logger = logging.getLogger(__name__)
@@ -79,6 +80,10 @@ class Description:
             self._facts["frozen"] = list(_frozen_pieces(model, frozen, segments))
         if ties := _ties_of(model) | flat_parameters.ties_of(model):
             self._facts["ties"] = ties
+        buffers = buffers_of(model)
+        # Smaller buffers are shared, in at most 8 bytes a number, so every checkpoint has them.
+        if 8 * sum(buffer.numel() for buffer in buffers.values()) > MAX_BYTES:
+            self._facts["buffers"] = list(buffers)
         for prefix, module in modules_of(model):
             is_pretrained = _is_a(module, "PeftModel") or _is_a(module, "PreTrainedModel")
             if is_pretrained and all(name.startswith(prefix) for name in trained):
@@ -144,6 +149,7 @@ class Description:
         base = str(model.name_or_path or "")
         self._facts |= {
             "prefix": prefix,
+            "parent": _parent(model),
             "base": os.path.abspath(base) if os.path.isdir(base) else base,
         }
         if base in ("", "None"):  # The model was made from a configuration or a state dictionary.
@@ -192,6 +198,13 @@ def _architecture(model: object) -> str:
     return next(k.__name__ for k in type(model).__mro__ if not k.__module__.startswith("torch."))
 
 
+def _parent(model: Any) -> str | None:
+    """Returns the nearest class of transformers, unless the configuration's class is the user's."""
+    own = (k for k in type(model).__mro__ if k.__module__.startswith("transformers.models."))
+    kind: Any = next(own, None)
+    return kind.__name__ if kind and kind.config_class is type(model.config) else None
+
+
 def _active_adapters(model: Any) -> list[str]:
     layers = (vars(module).get("_active_adapter") for module in model.modules())
     active = next(filter(None, layers), list(model.peft_config))
@@ -209,9 +222,18 @@ def _main_dtype(model: torch.nn.Module) -> str:
 
 def _ties_of(model: torch.nn.Module) -> dict[str, str]:
     """Compares the modules' current tensors, which FSDP2 may have replaced by gathered ones."""
+    modules = modules_of(model)
+    firsts = {id(module): prefix for prefix, module in modules}
+    repeated = [  # A module that has several places is listed only at its first.
+        (f"{prefix}{level}.{path}", inner)
+        for prefix, module in modules
+        for level, child in module._modules.items()
+        if child is not None and firsts[id(child)] not in (prefix, f"{prefix}{level}.")
+        for path, inner in modules_of(child)
+    ]
     ids = {
         prefix + name: id(parameter)
-        for prefix, module in modules_of(model)
+        for prefix, module in modules + repeated
         for name, parameter in module._parameters.items()
         if parameter is not None
     }

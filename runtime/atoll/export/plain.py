@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 
 import safetensors.torch
@@ -20,6 +21,8 @@ def untrained(trained: Trained, base: Base) -> dict[str, torch.Tensor]:
     Omits tensors that are tied to a trained one, such as tied embeddings, since they are stale.
     """
     stored, tensors = _load(base), trained.tensors
+    if trained.parent:  # The checkpoint lists all parameters.
+        return {name: _frozen(name, stored, trained, base) for name in trained.frozen}
     if stored and not stored.keys() & (tensors.keys() | trained.frozen.keys()):
         raise MisuseError(
             f"{base.name} holds another model: none of its tensors ({min(stored)}, ...) is in the "
@@ -37,11 +40,7 @@ def untrained(trained: Trained, base: Base) -> dict[str, torch.Tensor]:
         for name, tensor in stored.items()
         if name not in tensors and not any(_is_tied(tensor, one) for one in old)
     }
-    for name in trained.frozen:
-        frozen = trained.as_frozen(name, stored[name]) if name in stored else None
-        if frozen is None:
-            raise base.lacks(name)
-        added[name] = frozen
+    added |= {name: _frozen(name, stored, trained, base) for name in trained.frozen}
     new, unknown = tensors.keys() - stored.keys(), added.keys() - trained.frozen.keys()
     if new and unknown:
         raise MisuseError(
@@ -49,6 +48,20 @@ def untrained(trained: Trained, base: Base) -> dict[str, torch.Tensor]:
             "name; install a release of transformers that knows this model, or use --plain"
         )
     return added
+
+
+def _frozen(
+    name: str, stored: Mapping[str, torch.Tensor], trained: Trained, base: Base
+) -> torch.Tensor:
+    """Finds a frozen parameter by its digest, because transformers renames what it loads."""
+    keys = [name] if name in stored else []
+    if not keys and trained.frozen[name] and not trained.is_quantized(name):
+        levels = set(name.split("."))
+        keys = sorted(stored, key=lambda key: len(levels ^ set(key.split("."))))
+    for key in keys:
+        if (tensor := trained.as_frozen(name, stored[key])) is not None:
+            return tensor
+    raise base.lacks(name)
 
 
 def _is_tied(tensor: torch.Tensor, other: torch.Tensor) -> bool:

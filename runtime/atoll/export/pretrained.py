@@ -8,8 +8,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import warnings
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,11 @@ from atoll.export.rebuild import Blueprint, check_untrained, put_trained, tensor
 from atoll.export.trained import Trained
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
+
+_HARMLESS_SETTING = re.compile(
+    r"^_|drop|dtype|token_id|^(architectures|label2id|problem_type|use_cache|vocab_size)$"
+)
+"""Settings that only training or generation reads, or that peft derives when it loads."""
 
 
 def write_model(trained: Trained, blueprint: Blueprint, base: Base, folder: Path) -> int:
@@ -83,15 +90,39 @@ def write_adapter(
         for path in (folder / name).iterdir():
             path.rename(folder / path.name)
         (folder / name).rmdir()
+    wanted = trained.tensors
+    if config.is_prompt_learning:  # peft stores the prompt, and not the network that computes it.
+        wanted = {key: one for key, one in wanted.items() if not key.startswith("prompt_encoder.")}
+        prompt = model.eval().get_prompt_embedding_to_save(name)
+        wanted[f"prompt_encoder.{name}.embedding.weight"] = prompt
     del model, tensors
     fresh, _ = blueprint.load(base, dtype, dequantize=False)
     loaded = peft.PeftModel.from_pretrained(fresh, str(folder), name, torch_device="cpu")
-    if lost := _first_difference(trained.tensors, loaded):
+    if lost := _first_difference(wanted, loaded):
         raise MisuseError(
             f"{lost.removeprefix('base_model.model.')} was trained, but is not part of the "
             "adapter; use --merge for a whole model"
         )
     return 0
+
+
+def changed_settings(blueprint: Blueprint, base: Base) -> list[str]:
+    """Returns, as `name=value`, the job's settings that the base's configuration does not have and
+    that change the outputs."""
+
+    def changes(own: Mapping[str, Any], stored: Mapping[str, Any], path: str) -> Iterator[str]:
+        for name, value in own.items():
+            if _HARMLESS_SETTING.search(name) and not (name == "pad_token_id" and pools):
+                continue
+            if name.endswith("_config") and value and stored.get(name):
+                yield from changes(value, stored[name], f"{path}{name}.")
+            elif stored.get(name, value) != value:
+                yield f"{path}{name}={value!r:.80}"
+
+    # Classifiers find a sequence's end by its padding.
+    pools = blueprint.kind.__name__.endswith("ForSequenceClassification")
+    stored = replace(blueprint, values=parsed(base.files, CONFIG))
+    return list(changes(blueprint.config().to_dict(), stored.config().to_dict(), ""))
 
 
 @contextlib.contextmanager
@@ -150,9 +181,11 @@ def _save_model(model: Any, blueprint: Blueprint, folder: Path) -> None:
     model._weight_conversions = None  # the architecture's usual names, not those of an old base
     model.save_pretrained(folder)
     # The trained tensors stay in fp32, and the folder loads in the job's precision by default.
+    values = json.loads((folder / CONFIG).read_bytes())
     if dtype := blueprint.values.get("dtype") or blueprint.values.get("torch_dtype"):
-        values = json.loads((folder / CONFIG).read_bytes()) | {"dtype": dtype}
-        (folder / CONFIG).write_text(json.dumps(values, indent=2) + "\n")
+        values["dtype"] = dtype
+    values["architectures"] = blueprint.values["architectures"]  # A subclass keeps its name.
+    (folder / CONFIG).write_text(json.dumps(values, indent=2) + "\n")
     loaded = blueprint.kind.from_pretrained(folder, dtype=torch.float32)
     if lost := _first_difference(tensors_of(model), loaded):
         raise MisuseError(
@@ -166,6 +199,6 @@ def _first_difference(wanted: Mapping[str, torch.Tensor], model: torch.nn.Module
     for name, tensor in wanted.items():
         if name not in loaded or not loaded[name].equal(tensor.to(loaded[name])):
             if tensor.isnan().any():
-                raise MisuseError(f"{name} holds NaN; export an earlier checkpoint")
+                raise MisuseError(f"{name} holds NaN; export an earlier checkpoint with --round")
             return name
     return None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import copy
+import json
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -31,9 +32,10 @@ class Blueprint:
     values: Mapping[str, Any]
 
     @staticmethod
-    def of(values: Mapping[str, Any]) -> Blueprint | None:
-        """Returns None for custom code, which an export never runs."""
-        name, *_ = values.get("architectures") or [""]
+    def of(values: Mapping[str, Any], parent: str | None = None) -> Blueprint | None:
+        """Returns None for custom code, which an export never runs. A `parent` class of
+        transformers stands in for the user's subclass."""
+        name = parent or next(iter(values.get("architectures") or ()), None)
         kind = getattr(transformers, name, None) if name else None
         is_model = isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)
         return Blueprint(kind=kind, values=values) if is_model else None
@@ -44,7 +46,11 @@ class Blueprint:
 
     def config(self) -> Any:
         values = {key: value for key, value in self.values.items() if key != _QUANTIZATION}
-        return self.kind.config_class.from_dict(copy.deepcopy(values))
+        # Only the reader of files decodes infinite numbers, which Mamba-2's configurations have.
+        with tempfile.NamedTemporaryFile("w") as file:
+            json.dump(values, file)
+            file.flush()
+            return self.kind.config_class.from_json_file(file.name)
 
     def empty(self) -> Any:
         """Returns the model on the meta device."""
@@ -96,7 +102,7 @@ def tensors_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 def put_trained(model: torch.nn.Module, trained: Trained) -> list[list[str]]:
     """Puts the trained tensors into the model, and returns the names of each other tensor.
 
-    Raises DoesNotFit unless each has a place of its shape.
+    Raises DoesNotFit unless each has a place of its shape, or if the job lacked a parameter.
     """
     places = tensors_of(model)
     for name, tensor in trained.tensors.items():
@@ -121,6 +127,7 @@ def put_trained(model: torch.nn.Module, trained: Trained) -> list[list[str]]:
             by_source.setdefault(source if source in known else first, []).append(name)
         for source, tied in by_source.items():
             if source not in trained.tensors:
+                _check_known(source, places, trained)
                 untrained.append([source, *tied])
             else:
                 tensor = trained.tensors[source]
@@ -147,8 +154,20 @@ def check_untrained(
         _set(model, names, tensor if source in names else tensor.clone())
 
 
+def _check_known(name: str, places: Mapping[str, torch.Tensor], trained: Trained) -> None:
+    """Raises DoesNotFit for a parameter that the job's model did not have. Checkpoints without a
+    `parent` may not list all."""
+    if trained.parent is None or name in trained.frozen or _is_unused(name, trained):
+        return
+    if isinstance(places[name], torch.nn.Parameter):
+        raise DoesNotFit(f"the configuration has {name}, but the job's model has not")
+
+
 def _is_unused(name: str, trained: Trained) -> bool:
-    """Whether a tensor is an idle adapter's, or was replaced through `modules_to_save`."""
+    """Whether a tensor is an idle adapter's, was replaced through `modules_to_save`, or was left
+    out with `add_pooling_layer=False`."""
+    if name.removeprefix("base_model.model.").startswith("pooler.") and trained.parent:
+        return name not in trained.frozen
     is_tied = any(
         first == name and ".original_module." not in other for other, first in trained.ties.items()
     )

@@ -58,8 +58,10 @@ class Trained:
         tensors: The whole trained parameters and the buffers.
         frozen: The parameters that the checkpoint does not hold.
         ties: Maps the further names of tied parameters to their first.
+        buffers: The names of the model's buffers, if `tensors` may lack some for their size.
         files: The configuration, and the files of `atoll.export_with`.
         prefix: Where the transformers or peft model lies in the trained module.
+        parent: The class of transformers that this model is, or derives from.
         base: The folder or hub name that the model was loaded from.
         active, idle: The names of peft's adapters.
     """
@@ -69,8 +71,10 @@ class Trained:
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     frozen: dict[str, list[FrozenPiece]] = field(default_factory=dict)
     ties: dict[str, str] = field(default_factory=dict)
+    buffers: set[str] = field(default_factory=set)
     files: dict[str, bytes] = field(default_factory=dict)
     prefix: str = ""
+    parent: str | None = None
     base: str | None = None
     active: Sequence[str] = ("default",)
     idle: Sequence[str] = ()
@@ -103,7 +107,7 @@ class Trained:
         return None
 
 
-def load_newest(url: str, on_damaged: Callable[[str, str], None]) -> Trained:
+def load_newest(url: str, round_: int | None, on_damaged: Callable[[str, str], None]) -> Trained:
     """See `atoll.checkpoint.export.export` for the arguments and errors."""
     above, _, last = url.rstrip("/").rpartition("/")
     single = last if rules.round_of(last) is not None else None
@@ -117,6 +121,10 @@ def load_newest(url: str, on_damaged: Callable[[str, str], None]) -> Trained:
             "them into your model with atoll.load_layers"
         )
     problem = "there is no checkpoint"
+    if round_ is not None and checkpoints:
+        stored = sorted({checkpoint.key[0] for checkpoint in checkpoints})
+        problem += f" of round {round_}, only of {', '.join(map(str, stored))}"
+        checkpoints = [checkpoint for checkpoint in checkpoints if checkpoint.key[0] == round_]
     for checkpoint in checkpoints:
         if not checkpoint.is_whole:
             problem = "there is no checkpoint of which all shards have a part"
@@ -204,7 +212,8 @@ def _read_description(
     facts: dict[str, Any] = json.loads(files.pop(FACTS, b"{}"))
     trained.files |= files
     trained.ties |= facts.get("ties", {})
-    for name in facts.keys() & {"prefix", "base", "active", "idle"}:
+    trained.buffers.update(facts.get("buffers", ()))
+    for name in facts.keys() & {"prefix", "parent", "base", "active", "idle"}:
         setattr(trained, name, facts[name])
     for one in facts.get("frozen", ()):
         piece = FrozenPiece(

@@ -9,6 +9,7 @@ import torch
 import transformers as hf
 from tiny_models import assert_logits, exported, saved, train
 
+from atoll.checkpoint.export import export
 from atoll.errors import MisuseError
 from atoll.export.description import Description
 
@@ -64,9 +65,17 @@ def test_the_active_adapter_is_exported_whatever_its_name(tmp_path):
     assert_both_exports(tmp_path, load(base), train(model, tmp_path))
 
 
-def test_a_learned_prompt_is_exported_but_not_merged(tmp_path):
-    base = saved(tmp_path)
-    config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
+PROMPTS = {
+    "tuned": (peft.PromptTuningConfig, {}),
+    "encoded": (peft.PromptEncoderConfig, {"encoder_hidden_size": 8}),
+    "projected": (peft.PrefixTuningConfig, {"encoder_hidden_size": 8, "prefix_projection": True}),
+}
+
+
+@pytest.mark.parametrize("kind", PROMPTS)
+def test_a_learned_prompt_is_exported_but_not_merged(tmp_path, kind):
+    base, (config_class, options) = saved(tmp_path), PROMPTS[kind]
+    config = config_class(task_type="CAUSAL_LM", num_virtual_tokens=3, **options)
     logits = train(peft.get_peft_model(load(base), config), tmp_path)
     assert_logits(peft.PeftModel.from_pretrained(load(base), exported(tmp_path)), logits)
     with pytest.raises(MisuseError, match="cannot be merged"):
@@ -135,3 +144,23 @@ def test_a_base_that_the_script_changed_is_refused(tmp_path):
     train(peft.get_peft_model(base, lora()), tmp_path)
     with pytest.raises(MisuseError, match=r"model\.embed_tokens\.weight was not trained"):
         exported(tmp_path)
+
+
+def test_an_adapter_on_a_subclass(tmp_path):
+    class Mine(hf.LlamaForCausalLM):
+        pass
+
+    base = saved(tmp_path)
+    model = peft.get_peft_model(Mine.from_pretrained(base), lora())
+    assert_both_exports(tmp_path, load(base), train(model, tmp_path))
+
+
+def test_an_adapter_names_the_settings_that_its_base_needs(tmp_path):
+    def warnings(folder, **settings):
+        train(peft.get_peft_model(load(saved(folder), **settings), lora()), folder)
+        return export(str(folder / "run"), folder / "out", model=None, on_damaged=print).warnings
+
+    harmless = {"use_cache": False, "attention_dropout": 0.1, "eos_token_id": 7}
+    assert warnings(tmp_path / "a", dtype="bfloat16", **harmless) == ()
+    (warning,) = warnings(tmp_path / "b", rms_norm_eps=0.1, **harmless)
+    assert "load the base with rms_norm_eps=0.1, or use --merge" in warning

@@ -175,3 +175,79 @@ def test_files_have_the_permissions_of_the_umask(tmp_path, plain):
 def test_export_with_refuses_what_it_cannot_store(companion):
     with pytest.raises(MisuseError, match="export_with cannot store"):
         atoll.export_with(torch.nn.Linear(1, 1), companion)
+
+
+def test_a_configuration_with_an_infinite_number(tmp_path):
+    """Mamba-2 and its hybrids have one, and transformers spells it in its own way."""
+    sizes = {"vocab_size": 48, "hidden_size": 16, "num_hidden_layers": 1, "state_size": 4}
+    model = make("mamba2", sizes=sizes, num_heads=2, head_dim=16, n_groups=1, chunk_size=4)
+    logits = train(model, tmp_path)
+    assert_logits(Causal.from_pretrained(exported(tmp_path)), logits)
+
+
+def test_a_layer_that_the_script_removed_does_not_come_back(tmp_path):
+    base = saved(tmp_path)
+    model = Causal.from_pretrained(base)
+    del model.model.layers[1]
+    logits = train(model, tmp_path)
+    with pytest.raises(MisuseError, match=r"has model\.layers\.1\..*, but the job's model has not"):
+        exported(tmp_path)
+    right = saved(tmp_path, num_hidden_layers=1)
+    assert_logits(Causal.from_pretrained(exported(tmp_path, model=right)), logits)
+
+
+def test_a_layer_that_the_script_uses_twice_is_written_twice(tmp_path):
+    model = Causal.from_pretrained(saved(tmp_path))
+    model.model.layers[1].mlp = model.model.layers[0].mlp
+    model.model.layers[0].mlp.up_proj.requires_grad_(False)
+    logits = train(model, tmp_path)
+    assert_logits(Causal.from_pretrained(exported(tmp_path)), logits)
+
+
+def test_an_encoder_without_its_pooler(tmp_path):
+    model = hf.BertModel(hf.BertConfig(**DECODER), add_pooling_layer=False)
+    logits = train(model, tmp_path)
+    assert_logits(hf.AutoModel.from_pretrained(exported(tmp_path)), logits)
+
+
+def test_a_subclass_is_written_with_the_names_of_its_parent(tmp_path):
+    class Mine(hf.MixtralForCausalLM):
+        pass
+
+    model = Mine.from_pretrained(saved(tmp_path, "mixtral"))
+    model.model.layers[0].requires_grad_(False)
+    logits = train(model, tmp_path)
+    loaded = Mine.from_pretrained(exported(tmp_path))
+    assert_logits(loaded, logits)
+    assert loaded.config.architectures == ["Mine"]
+
+
+def test_the_bases_subfolders_are_copied_but_not_its_training_log(tmp_path):
+    base = Path(saved(tmp_path))
+    names = ["additional_chat_templates/tool_use.jinja", "1_Pooling/config.json"]
+    others = ["trainer_state.json", "checkpoint-5/config.json"]
+    for name in names + others:
+        (base / name).parent.mkdir(exist_ok=True)
+        (base / name).write_text("{}")
+    train(Causal.from_pretrained(base), tmp_path)
+    out = Path(exported(tmp_path))
+    assert [name for name in names + others if (out / name).exists()] == names
+
+
+def test_frozen_parameters_are_found_under_the_bases_names(tmp_path):
+    class Tagger(hf.BertPreTrainedModel):
+        def __init__(self, config):
+            super().__init__(config)
+            self.bert, self.head = hf.BertModel(config), torch.nn.Linear(16, 3)
+            self.post_init()
+
+        def forward(self, input_ids):
+            return hf.utils.ModelOutput(logits=self.head(self.bert(input_ids)[0]))
+
+    model = Tagger.from_pretrained(saved(tmp_path, "bert", hf.AutoModel))
+    model.bert.encoder.requires_grad_(False)
+    logits = train(model, tmp_path)
+    assert_logits(Tagger.from_pretrained(exported(tmp_path)), logits)
+    saved(tmp_path, "bert", hf.AutoModel, seed=1)
+    with pytest.raises(MisuseError, match=r"bert\.encoder\..* was not trained"):
+        exported(tmp_path, "other")

@@ -31,7 +31,8 @@ def logits_of(model):
         inputs["decoder_input_ids"] = TOKENS
     if model.main_input_name == "pixel_values":
         inputs = {"pixel_values": torch.arange(1536.0).sin().view(2, 3, 16, 16)}
-    return model(**inputs).logits
+    output = model(**inputs)
+    return output.logits if "logits" in output else output.last_hidden_state
 
 
 def train(model, folder, outer_module=None):

@@ -166,3 +166,24 @@ def test_old_parts_without_offsets_are_refused(tmp_path, run_cli):
         path.write_bytes(encode(replace(decode(path.read_bytes()), pieces=None)))
     code, _, err = run_cli("export", tmp_path / "run", "--to", tmp_path / "x")
     assert (code, "does not say how parameters are split; atoll test wrote it" in err) == (6, True)
+
+
+def test_an_older_round_of_a_sharded_job_is_exported(tmp_path, run_cli):
+    run = tmp_path / "run"
+    for round_ in (10, 20):
+        save_split(run, round_)
+    assert run_cli("export", run, "--to", tmp_path / "a", "--round", 10)[0] == 0
+    assert same(tmp_path / "a", groups(10)["parameters"])
+    code, _, err = run_cli("export", run, "--to", tmp_path / "b", "--round", 15)
+    assert (code, "no checkpoint of round 15, only of 10, 20" in err) == (6, True)
+
+
+def test_an_empty_folder_is_filled_and_not_replaced(tmp_path, run_cli, monkeypatch):
+    """It may be a mount point, or the shell's own. A killed export has left its draft there."""
+    save(open_storage(str(tmp_path / "run")), 10)
+    (tmp_path / "out" / ".tmp-out-0123abcd").mkdir(parents=True)
+    (tmp_path / "out" / "lost+found").mkdir()
+    monkeypatch.chdir(tmp_path / "out")
+    code, out, _ = run_cli("export", "../run/", "--to", ".")
+    assert (code, "beside it" in out) == (0, False)
+    assert same(Path(), groups(10)["parameters"])
