@@ -114,7 +114,8 @@ def changed_settings(blueprint: Blueprint, base: Base) -> list[str]:
         for name, value in own.items():
             if _HARMLESS_SETTING.search(name) and not (name == "pad_token_id" and pools):
                 continue
-            if name.endswith("_config") and value and stored.get(name):
+            is_nested = isinstance(value, dict) and isinstance(stored.get(name), dict)
+            if is_nested and name.endswith("_config"):
                 yield from changes(value, stored[name], f"{path}{name}.")
             elif stored.get(name, value) != value:
                 yield f"{path}{name}={value!r:.80}"

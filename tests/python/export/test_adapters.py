@@ -157,7 +157,8 @@ def test_an_adapter_on_a_subclass(tmp_path):
 
 def test_an_adapter_names_the_settings_that_its_base_needs(tmp_path):
     def warnings(folder, **settings):
-        train(peft.get_peft_model(load(saved(folder), **settings), lora()), folder)
+        base = saved(folder, is_llama_config=True)  # as SmolLM2 has it
+        train(peft.get_peft_model(load(base, **settings), lora()), folder)
         return export(str(folder / "run"), folder / "out", model=None, on_damaged=print).warnings
 
     harmless = {"use_cache": False, "attention_dropout": 0.1, "eos_token_id": 7}
