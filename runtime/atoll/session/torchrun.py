@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 import socket
 from collections.abc import Mapping
@@ -12,6 +13,8 @@ from datetime import UTC, datetime
 from atoll.config import SessionSettings, parse_addresses
 from atoll.errors import ConfigError
 from atoll.session.client import identity_of
+
+logger = logging.getLogger(__name__)
 
 
 def as_island(
@@ -29,6 +32,11 @@ def as_island(
         raise ConfigError(
             f"torchrun has started {shards} processes, but ATOLL_SHARD_GROUPS is "
             f"{settings.shard_groups}; set it to the processes of the job's largest island"
+        )
+    if not settings.checkpoint_urls and env["RANK"] == "0":
+        logger.warning(
+            "this island stores no checkpoint and no final model; set ATOLL_CHECKPOINT_URL to a "
+            "folder or a bucket"
         )
     return replace(
         settings,

@@ -1,6 +1,7 @@
 """The processes of a plain `torchrun` are one island."""
 
 import os
+from dataclasses import replace
 
 import pytest
 
@@ -36,6 +37,13 @@ def test_an_island_of_two_machines():
     found = as_island(SETTINGS, {"job": "job"}, SECOND_NODE)
     assert (found.island, found.shard, found.shards) == ("gpu1-site-29500", 9, 16)
     assert found.metrics_port == 9001
+
+
+@pytest.mark.parametrize("url", [None, "checkpoints"])
+def test_an_island_that_would_store_nothing_says_so(url, caplog):
+    for rank in "01":
+        as_island(replace(SETTINGS, checkpoint_url=url), {"job": "j"}, SECOND_NODE | {"RANK": rank})
+    assert caplog.text.count("stores no checkpoint") == (url is None)
 
 
 def test_a_program_may_lay_out_its_islands_itself():
