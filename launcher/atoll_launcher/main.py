@@ -293,7 +293,9 @@ def status(address: str | None, as_json: bool, tls: Path | None) -> int:
         ended = None if as_json else ended_jobs.load(address)
         if ended is None:
             raise
-        print(ended_jobs.summary(ended))
+        print(ended_jobs.summary(ended), flush=True)
+        if ended.code is None:
+            raise
         return exit_codes.OK
 
 

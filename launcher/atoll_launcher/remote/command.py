@@ -28,12 +28,13 @@ def up(
 ) -> int:
     """Start a whole job over ssh: coordinator, certificates and islands, until it has ended."""
     import asyncio
+    import os
 
     from atoll_launcher.remote import up as implementation
-    from atoll_launcher.remote.request import read
+    from atoll_launcher.remote.request import read, with_checkpoint_settings
     from atoll_launcher.remote.supplies import Supplies
 
-    supplies = Supplies(read(file))
+    supplies = Supplies(with_checkpoint_settings(read(file), os.environ))
     request = supplies.request
     if dry_run:
         print("\n".join(supplies.describe() + implementation.dry_run(request)))

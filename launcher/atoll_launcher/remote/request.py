@@ -17,7 +17,7 @@ import re
 import shlex
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from atoll.config import TomlTable, load, nearest, parse_address, setting
@@ -227,6 +227,21 @@ def read(path: Path) -> UpRequest:
         coordinator=coordinator.value,
         hosts={name: _parse_host(path, name, hosts) for name in hosts},
     )
+
+
+def with_checkpoint_settings(request: UpRequest, env: Mapping[str, str]) -> UpRequest:
+    """Gives every host the ATOLL_CHECKPOINT_ variables of `env`, which ssh would not pass on. A
+    host's own `env` overrides them. The folder is excepted, because `atoll up` names it."""
+    words = [
+        f"{name}={_quote(value)}"
+        for name, value in env.items()
+        if re.fullmatch(r"ATOLL_CHECKPOINT_(?!FOLDER$)\w+", name) and value
+    ]
+    hosts = {
+        name: replace(host, env=" ".join([*words, host.env]).strip())
+        for name, host in request.hosts.items()
+    }
+    return replace(request, hosts=hosts)
 
 
 def _parse_host(path: Path, name: str, hosts: Mapping[str, object]) -> HostTable:

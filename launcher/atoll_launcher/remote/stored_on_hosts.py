@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import secrets
 import shlex
@@ -47,14 +48,25 @@ def folder_of_run(request: UpRequest, resume: str | None) -> str:
 
 
 class StoredOnHosts:
-    """The hosts' last lines. `folder` is the result of `folder_of_run`."""
+    """The hosts' last lines. `folder` is the result of `folder_of_run`, and `url` the
+    ATOLL_CHECKPOINT_URL that `atoll up` was started with."""
 
-    def __init__(self, folder: str) -> None:
-        self.folder = folder
+    def __init__(self, folder: str, url: str = "") -> None:
+        self.folder, self._url = folder, url
         self._stored: dict[str, tuple[int, str]] = {}
         self._exports: dict[str, str] = {}
         self._missing = 0, ""
         self._diverged: dict[str, str] = {}
+
+    def follow_store(self, record: Path, *, continues: bool) -> None:
+        """Takes the folder from `record` if this run `continues` the job in the coordinator's
+        store, and else records it for the run that will."""
+        with contextlib.suppress(OSError):
+            if continues and (folder := record.read_text()):
+                self.folder = folder
+                return
+        with contextlib.suppress(OSError):
+            record.write_text(self.folder)
 
     def read(self, host: str, line: str) -> None:
         """Takes a line that a host's launcher has printed."""
@@ -91,13 +103,18 @@ class StoredOnHosts:
         if not host:
             return [self._shortfall]
         is_local = any(Path(self.folder).name in line for _, line in self._stored.values())
-        resume = ["atoll", "up", *(["--resume", self.folder] if is_local else []), str(file)]
         return [
             f"to export, on {host}: {self._exports.get(host, '')}",
-            f"to resume: {shlex.join(resume)}",
+            self.advice_to_resume(file, is_local=is_local),
             self._shortfall,
             self.line,
         ]
+
+    def advice_to_resume(self, file: Path, *, is_local: bool) -> str:
+        """Returns the command to resume. `is_local` means from `folder`."""
+        url = f"ATOLL_CHECKPOINT_URL={shlex.quote(self._url)} " if self._url else ""
+        words = ["atoll", "up", *(["--resume", self.folder] if is_local else []), str(file)]
+        return f"to resume: {url}{shlex.join(words)}"
 
     @property
     def _newest_host(self) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import math
 import os
 import re
@@ -24,6 +25,7 @@ from pathlib import Path
 from typing import assert_never
 
 from atoll.config import load
+from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
@@ -43,7 +45,7 @@ from atoll_launcher.remote.prepare import (
     load_or_create_authority,
     send_authority,
 )
-from atoll_launcher.remote.request import UpRequest
+from atoll_launcher.remote.request import UpRequest, assignments
 from atoll_launcher.remote.ssh_process import SshProcess
 from atoll_launcher.remote.stored_on_hosts import StoredOnHosts, folder_of_run
 from atoll_launcher.remote.up_commands import Command, islands_of
@@ -51,7 +53,7 @@ from atoll_launcher.settings import RunSettings
 from atoll_launcher.watch import ended_jobs, running_jobs
 from atoll_launcher.watch.display import PlainDisplay
 from atoll_launcher.watch.events import Event, EventsFile, EventSink, Kind, Value
-from atoll_launcher.watch.observer import Observer, find_leader
+from atoll_launcher.watch.observer import Observer, fetch_status
 from atoll_launcher.watch.plain import strip_timestamp
 
 COORDINATOR = "coordinator"
@@ -159,7 +161,8 @@ def _format_command(command: Command) -> str:
 def up(plan: UpPlan) -> int:
     """Runs the job to its end and returns the exit code. Raises LauncherError or ConfigError."""
     events = EventsFile(plan.events) if plan.events else None
-    left = StoredOnHosts(folder_of_run(plan.request, plan.resume))
+    url = os.environ.get("ATOLL_CHECKPOINT_URL", "")
+    left = StoredOnHosts(folder_of_run(plan.request, plan.resume), url)
     try:
         outcome = asyncio.run(_up(plan, events, left))
     finally:
@@ -194,7 +197,7 @@ async def _up(plan: UpPlan, events: EventsFile | None, left: StoredOnHosts) -> s
         ) as outlets,
         contextlib.closing(PlainDisplay(quiet=plan.quiet)) as display,
     ):
-        return await Up(request, trust, log_dir, display, outlets, left).run()
+        return await Up(plan, trust, log_dir, display, outlets, left).run()
 
 
 class Up:
@@ -202,14 +205,15 @@ class Up:
 
     def __init__(
         self,
-        request: UpRequest,
+        plan: UpPlan,
         trust: JobAuthority,
         log_dir: Path,
         display: PlainDisplay,
         events: EventSink | None,
-        left: StoredOnHosts | None = None,
+        left: StoredOnHosts,
     ) -> None:
-        self._left = left or StoredOnHosts(folder_of_run(request, None))
+        request = plan.request
+        self._plan, self._left = plan, left
         self._saving_s = -math.inf  # when a host last showed the progress of a checkpoint
         self._request, self._trust, self._log_dir = request, trust, log_dir
         self._display, self._events = display, events
@@ -268,8 +272,9 @@ class Up:
             operator = self._trust.folder / "operator"
             with running_jobs.register(self._address, operator, operates=True):
                 self._start_coordinator()
-                await self._wait_for_coordinator()
-                if not self._outcome.done():
+                status = await self._wait_for_coordinator()
+                if status is not None and not self._outcome.done():
+                    self._choose_folder(is_stored=status.epoch > 0)
                     observing = asyncio.ensure_future(observer.run())
                     self._feed(sv.Begin())
                 outcome = await self._outcome
@@ -287,19 +292,37 @@ class Up:
             )
         outcome = self._left.judge(outcome)
         self._emit(Kind.FINISHED, code=outcome.code, message=outcome.message)
+        self._record(outcome, observer.departures, self._left.line)
+        return outcome
+
+    def _choose_folder(self, *, is_stored: bool) -> None:
+        """Gives a job that `is_stored` in the coordinator's store its folder of checkpoints back,
+        and records how to resume if this process dies."""
+        if store := self._request.coordinator.store:
+            digest = hashlib.sha256(store.encode()).hexdigest()[:12]
+            self._left.follow_store(
+                self._trust.folder.parent / f"folder-of-store-{digest}",
+                continues=is_stored and self._plan.resume is None,
+            )
+        is_local = not all(
+            assignments(host.env).get("ATOLL_CHECKPOINT_URL")
+            for host in self._request.hosts.values()
+        )
+        self._record(None, {}, self._left.advice_to_resume(self._plan.file, is_local=is_local))
+
+    def _record(self, outcome: sv.Finish | None, islands: dict[str, str], line: str) -> None:
         ended_jobs.save(
             ended_jobs.EndedJob(
                 job=self._request.job.name,
                 address=self._address,
                 log_dir=str(self._log_dir),
                 ended_s=time.time(),
-                code=outcome.code,
-                message=outcome.message,
-                islands=observer.departures,
-                stored=self._left.line,
+                code=None if outcome is None else outcome.code,
+                message="" if outcome is None else outcome.message,
+                islands=islands,
+                stored=line,
             )
         )
-        return outcome
 
     # --- the coordinator --------------------------------------------------------------------------
 
@@ -337,12 +360,15 @@ class Up:
         if not self._stopping:
             self._start_coordinator()
 
-    async def _wait_for_coordinator(self) -> None:
-        """Waits until the coordinator answers or the run ends. Raises LauncherError on timeout."""
+    async def _wait_for_coordinator(self) -> pb.StatusReply | None:
+        """Returns the coordinator's first answer, or None if the run ends before it.
+
+        Raises LauncherError on timeout.
+        """
         deadline_s = self._loop.time() + COORDINATOR_TIMEOUT_S
         while not self._outcome.done():
             try:
-                await find_leader(self._address, self._operator)
+                return await fetch_status(self._address, self._operator)
             except LauncherError as error:
                 if self._loop.time() < deadline_s:
                     await asyncio.sleep(0.2)
@@ -355,7 +381,7 @@ class Up:
                     "See address and port in [coordinator]",
                     exit_codes.CANNOT_JOIN,
                 ) from None
-            return
+        return None
 
     # --- events in --------------------------------------------------------------------------------
 

@@ -18,18 +18,21 @@ RECORD_PATH = Path(".atoll/last.json")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndedJob:
-    """A job's outcome and the location of its logs. `ended_s` is Unix time."""
+    """A job's outcome and the location of its logs. `ended_s` is Unix time.
+
+    A launcher first saves a record without a `code` as it starts, which stays if it dies.
+    """
 
     job: str
     address: str
     log_dir: str
     ended_s: float
-    code: int
+    code: int | None
     message: str
     islands: dict[str, str] = field(default_factory=dict)
     """When and why each island left."""
     stored: str = ""
-    """Where its newest checkpoint is."""
+    """Where its newest checkpoint is, or else how to resume."""
 
 
 def save(ended: EndedJob) -> None:
@@ -54,6 +57,8 @@ def summary(ended: EndedJob) -> str:
     at = fill_times(f"{{{ended.ended_s:.0f}}}", time.time())
     code = f" (exit code {ended.code})" if ended.code else ""
     lines = [f"Job {ended.job} {how} at {at}{code}: {ended.message}"]
+    if ended.code is None:
+        lines = [f"Job {ended.job} began at {at}, and its launcher has not recorded an end"]
     for name, how in sorted(ended.islands.items()):
         lines.append(printable(f"  {name} {fill_times(how, time.time())}"))
     if logs := _log_paths(ended, ""):

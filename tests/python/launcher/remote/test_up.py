@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -12,20 +13,22 @@ from pathlib import Path
 
 import pytest
 
+from atoll.config import parse_address
 from atoll.errors import ConfigError
 from atoll.trust.authority import Authority, fingerprint
 from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.signing import CLOCK_SKEW
 from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
-from atoll_launcher.remote.request import read
+from atoll_launcher.remote.request import assignments, read, with_checkpoint_settings
 from atoll_launcher.remote.up import removal_reason
 from atoll_launcher.trust.certs import issue_island, make_authority
-from launched import Launcher, atoll, processes_with
+from launched import Launcher, atoll, processes_with, stored_in, until
 from ports import free_port
 from ssh_hosts import SSHD, Sshd
 
 WORKER = Path(__file__).parents[2] / "watching" / "light_island.py"
+TRAINING = Path(__file__).parents[2] / "checkpoint" / "ending_island.py"
 
 FILE = """
 [job]
@@ -257,6 +260,54 @@ def test_a_job_over_ssh_ends_by_itself(launch, sshd, tmp_path):
     assert "palm joined" in out  # Their view may be replaced before its members are listed.
     assert "reef joined" in out
     assert "finished: 2 of 2 islands finished" in out
+
+
+def is_listening(address: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(parse_address(address)) == 0
+
+
+def training_job_file(folder: Path, sshd: Sshd, rounds: int) -> Path:
+    return job_file(folder, sshd, f"DiLoCo {rounds} 'step=time.sleep(0.01)'", script=TRAINING)
+
+
+@pytest.mark.processes
+def test_the_shells_checkpoint_url_reaches_the_hosts(launch, sshd, tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CHECKPOINT_URL", url := f"{tmp_path}/our bucket")
+    path = training_job_file(tmp_path, sshd, 2)
+    code, out, _ = launch("up", str(path)).end()
+    assert (code, stored_in(out, is_last_line=True)) == (0, (2, url))
+    assert out.splitlines()[-2] == f"to resume: ATOLL_CHECKPOINT_URL='{url}' atoll up {path}"
+
+
+def test_a_hosts_own_checkpoint_settings_go_first(tmp_path):
+    text = "[job]\nscript = 'x'\n[hosts.a]\nenv = 'ATOLL_CHECKPOINT_URL=own'\n"
+    shell = {f"ATOLL_CHECKPOINT_{name}": "3" for name in ("URL", "KEEP", "FOLDER")} | {"A": "1"}
+    request = with_checkpoint_settings(read(write_job(tmp_path, text)), shell)
+    env = assignments(request.hosts["a"].env)
+    assert env == {"ATOLL_CHECKPOINT_URL": "own", "ATOLL_CHECKPOINT_KEEP": "3"}
+
+
+@pytest.mark.processes
+def test_a_stored_job_goes_on_from_its_checkpoints_after_atoll_up_has_died(launch, sshd, tmp_path):
+    path = training_job_file(tmp_path, sshd, 10**6)
+    path.write_text(path.read_text().replace("port = ", "store = 'sqlite:run.db'\nport = "))
+
+    first = launch("up", str(path))
+    address = first.wait_for("listening")["address"]
+    first.wait_for("round", round=3)
+    first.process.kill()
+    until(lambda: not processes_with("ATOLL_COORDINATOR", address), "the islands' end")
+    until(lambda: not is_listening(address), "the coordinator's end")
+    (folder,) = (tmp_path / "palm").glob(".atoll/up-lagoon/checkpoints-*")
+    resume = f"to resume: atoll up --resume {folder.relative_to(tmp_path / 'palm')} {path}"
+    assert atoll("status", cwd=tmp_path).stdout.splitlines()[-1] == resume
+
+    (tmp_path / "events").unlink()
+    second = launch("up", str(path))
+    assert folder.name in second.wait_for("restored")["message"]
+    second.process.send_signal(signal.SIGINT)
+    assert second.end()[0] == 130
 
 
 def await_all(job: Launcher) -> None:
