@@ -68,6 +68,8 @@ def run(request: RunRequest) -> int:
             "ATOLL_BIND_HOST": request.settings.session.value.bind_host,
         }
     )
+    if request.join is None and (url := request.settings.session.value.checkpoint_url):
+        running_jobs.check_not_saving_in(url)
     _check_ports(settings, request.join is None)
     access = access_of(request.settings, hosts=request.join is None, token=request.token)
     check_exposure(request.settings, trusted=access.identity is not None)
@@ -160,12 +162,20 @@ async def _run(
             contextlib.closing(
                 make_display(contact.name, plain=settings.plain, quiet=settings.quiet)
             ) as display,
-            running_jobs.register(contact.address, tls_dir, operates=operator is not None),
+            running_jobs.register(
+                contact.address,
+                tls_dir,
+                operates=operator is not None,
+                checkpoints=str(session.checkpoint_url or checkpoint_folder) if plan.hosts else "",
+            ),
         ):
             has_url = session.checkpoint_url is not None
             plan = replace(
                 plan, checkpoint_folder=str(checkpoint_folder), has_checkpoint_url=has_url
             )
+            location = session.checkpoint_url or checkpoint_folder
+            where = location and f"its checkpoints go to {location}, unless the script names a URL"
+            _record_end(plan, None, "", {}, str(where))
             job = Job(plan, display, outlets)
             outcome, failure = await job.run()
             why = _describe_failure(failure) if outcome.code and failure is not None else ""
@@ -174,17 +184,18 @@ async def _run(
 
 
 def _record_end(
-    plan: JobPlan, outcome: Finish, why: str, islands: dict[str, str], stored_line: str
+    plan: JobPlan, outcome: Finish | None, why: str, islands: dict[str, str], stored_line: str
 ) -> None:
-    """Records the job's end for later calls of `atoll status` and `atoll logs`."""
+    """Records the job's end, or without an `outcome` its start, for later calls of `atoll status`
+    and `atoll logs`."""
     ended_jobs.save(
         ended_jobs.EndedJob(
             job=plan.name,
             address=plan.address,
             log_dir=str(plan.log_dir),
             ended_s=time.time(),
-            code=outcome.code,
-            message="; ".join(filter(None, (outcome.message, why))),
+            code=None if outcome is None else outcome.code,
+            message="" if outcome is None else "; ".join(filter(None, (outcome.message, why))),
             islands=islands,
             stored=stored_line,
         )

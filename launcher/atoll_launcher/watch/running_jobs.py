@@ -21,21 +21,29 @@ REGISTRY_DIR = Path(".atoll/running")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningJob:
-    """A coordinator's address and a certificate for it, which is an operator's if `operates`."""
+    """A coordinator's address and a certificate for it, which is an operator's if `operates`.
+
+    `checkpoints` is where the job saves, if its coordinator's launcher knows that.
+    """
 
     address: str
     tls: Path | None = None
     operates: bool = False
+    checkpoints: str = ""
 
 
 @contextlib.contextmanager
-def register(address: str, tls: Path | None, *, operates: bool) -> Iterator[None]:
+def register(
+    address: str, tls: Path | None, *, operates: bool, checkpoints: str = ""
+) -> Iterator[None]:
     """Registers a job for the duration of the context. Write errors are ignored."""
     record = {
         "address": address,
         "tls": None if tls is None else str(tls.resolve()),
         "operates": operates,
+        "checkpoints": checkpoints and _location(checkpoints),
         "pid": os.getpid(),
+        "started": _start_of(os.getpid()),
     }
     path = REGISTRY_DIR / f"{os.getpid()}.json"
     with contextlib.suppress(OSError):
@@ -94,23 +102,56 @@ def is_running_at(address: str) -> bool:
     return any(job.address == address for job in _running())
 
 
-def _running() -> list[RunningJob]:
-    """Returns the registered jobs whose launchers are alive."""
-    by_address: dict[str, RunningJob] = {}
+def check_not_saving_in(url: str) -> None:
+    """Raises LauncherError if a job started in this directory is running and saves in `url`. Two
+    jobs would delete each other's checkpoints."""
+    for job in _registered():
+        if job.checkpoints == _location(url):
+            raise LauncherError(
+                f"a job that was started in this folder runs at {job.address} and saves in "
+                f"{job.checkpoints}: atoll status shows it, atoll run --join adds islands, atoll "
+                "stop ends it; for another job beside it, set another ATOLL_CHECKPOINT_URL"
+            )
+
+
+def _location(url: str) -> str:
+    return url.rstrip("/") if "://" in url else os.path.realpath(os.path.expanduser(url))
+
+
+def _start_of(pid: int) -> str:
+    """Returns a live process's start time, which tells it from a later one with the same id."""
+    try:
+        state, *fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return ""
+    return "" if state == b"Z" else fields[18].decode()
+
+
+def _registered() -> Iterator[RunningJob]:
+    """Yields the records of the launchers that are alive."""
     for path in sorted(REGISTRY_DIR.glob("*.json")):
         try:
             record = json.loads(path.read_text())
-            os.kill(int(record["pid"]), 0)
+            os.kill(pid := int(record["pid"]), 0)
+            if record.get("started") not in (None, _start_of(pid)):
+                continue
         except PermissionError:
             pass  # The process is alive but belongs to another user.
         except (OSError, ValueError, KeyError, TypeError):
             continue
         tls = record.get("tls")
-        job = RunningJob(
+        yield RunningJob(
             address=record["address"],
             tls=None if tls is None else Path(tls),
             operates=bool(record.get("operates")),
+            checkpoints=record.get("checkpoints", ""),
         )
+
+
+def _running() -> list[RunningJob]:
+    """Returns the running jobs, each once."""
+    by_address: dict[str, RunningJob] = {}
+    for job in _registered():
         # `atoll up` and a local island may register the same job. Prefer the stronger certificate.
         if job.address not in by_address or _privilege(job) > _privilege(by_address[job.address]):
             by_address[job.address] = job

@@ -239,6 +239,22 @@ def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
     assert not re.search("to export|NOT stored", down.log())
 
 
+def test_a_second_job_is_kept_out_of_a_running_jobs_checkpoints(tmp_path):
+    Run(tmp_path, "DiLoCo", 1, "", name="earlier", CHECKPOINT_URL="earlier").ends(0)
+    with Run(tmp_path, "DiLoCo", FOREVER, "", step="hang()", CHECKPOINT_URL="bucket") as first:
+        first.until(lambda: first.notes("hangs"))
+        twice = Run(tmp_path, "DiLoCo", 1, "", name="twice", CHECKPOINT_URL=f"{tmp_path}/bucket/")
+        assert twice.ends(2) is None
+        assert f"runs at {first.address} and saves in {tmp_path}/bucket" in twice.log()
+        first.process.kill()
+        first.process.wait()
+    shown = atoll("status", first.address, cwd=tmp_path)
+    assert (shown.returncode, "has not recorded an end" in shown.stdout) == (3, True)
+    assert "checkpoints go to bucket" in shown.stdout
+    again = Run(tmp_path, "DiLoCo", 1, "", name="again", CHECKPOINT_URL="bucket")
+    assert again.ends(0) == (1, f"{tmp_path}/bucket")
+
+
 def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'"):
     for each in ("palm", "reef", name):
         (folder / each).mkdir(exist_ok=True)

@@ -50,6 +50,15 @@ def test_any_certificate_goes_before_none(name):
         assert find(None, {}).tls == Path("island").resolve()
 
 
+def test_a_dead_launcher_stays_dead_when_its_process_id_is_used_again():
+    """A container that is started again gives its launcher the same id."""
+    with register(ADDRESS, None, operates=True):
+        (path,) = running_jobs.REGISTRY_DIR.iterdir()
+        assert running_jobs.is_running_at(ADDRESS)
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"started": "1"}))
+        assert not running_jobs.is_running_at(ADDRESS)
+
+
 def test_several_jobs_require_an_address():
     with register(ADDRESS, None, operates=True):
         register_other("reef.example:7000", None, operates=True, name="0.json")
