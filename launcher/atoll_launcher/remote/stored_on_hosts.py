@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import re
 import secrets
 import shlex
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +18,7 @@ from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands.stored import DIVERGED
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.remote import up_commands
-from atoll_launcher.remote.request import UpRequest
+from atoll_launcher.remote.request import HostTable, UpRequest, assignments
 from atoll_launcher.watch.plain import printable
 
 _STORED = re.compile(r"(?:round|step) (\d+) is stored in .+")
@@ -32,19 +34,50 @@ def folder_of_run(request: UpRequest, resume: str | None) -> str:
     if resume is None:
         run = f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
         return f".atoll/up-{request.job.name}/checkpoints-{run}"
-    find = ["find", str(Path(resume)), "-maxdepth", "2", "-name", "round-*"]
-    for host in request.hosts.values() if not resume.startswith("-") else ():
-        try:
-            words = up_commands.on_machine(host, find)
-            found = subprocess.run(words, input=b"", capture_output=True, timeout=_CHECK_S)
-        except (OSError, subprocess.TimeoutExpired):
-            continue
-        if b"/round-" in found.stdout:
-            return resume
+    if any(_newest_round(host, resume) for host in request.hosts.values()):
+        return resume
     raise LauncherError(
         f"--resume {resume}: no host that answers has a checkpoint there; take the folder from the "
         "last lines of the earlier run"
     )
+
+
+def store_record(request: UpRequest, certs: Path) -> Path | None:
+    """Returns the file that names the folder of the job in the coordinator's `store`, if any."""
+    if not (store := request.coordinator.store):
+        return None
+    return certs.parent / f"folder-of-store-{hashlib.sha256(store.encode()).hexdigest()[:12]}"
+
+
+def folder_in(record: Path | None) -> str:
+    """Returns the folder that a `store_record` names, or ""."""
+    with contextlib.suppress(OSError):
+        return "" if record is None else record.read_text()
+    return ""
+
+
+def hosts_differ(request: UpRequest, folder: str) -> bool:
+    """Returns whether some hosts have newer checkpoints on their own disks than others."""
+
+    def newest_round(host: HostTable) -> int:
+        url = assignments(host.env).get("ATOLL_CHECKPOINT_URL", "")
+        return max(_newest_round(host, place) for place in (url, folder))
+
+    with ThreadPoolExecutor() as pool:
+        return len(set(pool.map(newest_round, request.hosts.values()))) > 1
+
+
+def _newest_round(host: HostTable, folder: str) -> int:
+    """Returns the newest round in a host's folder; 0 for a bucket, or if the host is silent."""
+    folder = folder.removeprefix("file://")
+    if not folder or "://" in folder:
+        return 0
+    try:
+        words = up_commands.find_checkpoints(host, folder)
+        found = subprocess.run(words, input=b"", capture_output=True, timeout=_CHECK_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return 0
+    return max(map(int, re.findall(rb"/round-(\d+)-[^/\n]*$", found.stdout, re.M)), default=0)
 
 
 class StoredOnHosts:
@@ -61,10 +94,9 @@ class StoredOnHosts:
     def follow_store(self, record: Path, *, continues: bool) -> None:
         """Takes the folder from `record` if this run `continues` the job in the coordinator's
         store, and else records it for the run that will."""
-        with contextlib.suppress(OSError):
-            if continues and (folder := record.read_text()):
-                self.folder = folder
-                return
+        if continues and (folder := folder_in(record)):
+            self.folder = folder
+            return
         with contextlib.suppress(OSError):
             record.write_text(self.folder)
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import math
 import os
 import re
@@ -47,7 +46,13 @@ from atoll_launcher.remote.prepare import (
 )
 from atoll_launcher.remote.request import UpRequest, assignments
 from atoll_launcher.remote.ssh_process import SshProcess
-from atoll_launcher.remote.stored_on_hosts import StoredOnHosts, folder_of_run
+from atoll_launcher.remote.stored_on_hosts import (
+    StoredOnHosts,
+    folder_in,
+    folder_of_run,
+    hosts_differ,
+    store_record,
+)
 from atoll_launcher.remote.up_commands import Command, islands_of
 from atoll_launcher.settings import RunSettings
 from atoll_launcher.watch import ended_jobs, running_jobs
@@ -188,6 +193,11 @@ async def _up(plan: UpPlan, events: EventsFile | None, left: StoredOnHosts) -> s
     track, notify = from_env.track or request.job.track, from_env.notify or request.job.notify
     await check_hosts(request)
     trust = load_or_create_authority(request)
+    folder = plan.resume or folder_in(store_record(request, trust.folder))
+    if request.job.min_islands and hosts_differ(request, folder):
+        # Otherwise the first hosts to start might take the job back to their older checkpoint.
+        stored.show(["the hosts' checkpoints differ, so the job waits for all hosts to start"])
+        plan = replace(plan, request=replace(request, job=replace(request.job, min_islands=None)))
     log_dir = preflight.make_log_dir(plan.log_dir, request.job.name)
     if not request.coordinator.is_local:
         await send_authority(request, trust)
@@ -298,12 +308,8 @@ class Up:
     def _choose_folder(self, *, is_stored: bool) -> None:
         """Gives a job that `is_stored` in the coordinator's store its folder of checkpoints back,
         and records how to resume if this process dies."""
-        if store := self._request.coordinator.store:
-            digest = hashlib.sha256(store.encode()).hexdigest()[:12]
-            self._left.follow_store(
-                self._trust.folder.parent / f"folder-of-store-{digest}",
-                continues=is_stored and self._plan.resume is None,
-            )
+        if record := store_record(self._request, self._trust.folder):
+            self._left.follow_store(record, continues=is_stored and self._plan.resume is None)
         is_local = not all(
             assignments(host.env).get("ATOLL_CHECKPOINT_URL")
             for host in self._request.hosts.values()

@@ -79,6 +79,12 @@ def coordinator(request: UpRequest, store: str, certs: str) -> Command:
     return Command(words=on_machine(place, words), env=assignments(place.env))
 
 
+def find_checkpoints(place: MachineTable, folder: str) -> tuple[str, ...]:
+    """Returns the command that lists the parts of checkpoints in a folder of a machine."""
+    where = _quote_path(folder if folder.startswith(("/", "~")) else f"./{folder}")
+    return _shell(place, f"exec find {where}/ -maxdepth 2 -name 'round-*'")
+
+
 def make_dir(place: MachineTable) -> tuple[str, ...]:
     """Returns the command that creates a machine's working directory."""
     return _shell(replace(place, dir=""), f"mkdir -p -- {_quote_path(place.dir or '.')}")

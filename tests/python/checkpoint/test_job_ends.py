@@ -255,7 +255,7 @@ def test_a_second_job_is_kept_out_of_a_running_jobs_checkpoints(tmp_path):
     assert again.ends(0) == (1, f"{tmp_path}/bucket")
 
 
-def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'"):
+def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'", keys=""):
     for each in ("palm", "reef", name):
         (folder / each).mkdir(exist_ok=True)
     hosts = "".join(
@@ -263,7 +263,7 @@ def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'
     )
     (folder / "job.toml").write_text(
         f"[job]\nscript = '{SCRIPT}'\nargs = {json.dumps(f'DiLoCo {rounds} {hooks}')}\n"
-        f"[coordinator]\nport = {free_port()}\n{hosts}"
+        f"{keys}\n[coordinator]\nport = {free_port()}\n{hosts}"
     )
     return Launcher(folder / name, ["up", *flags, str(folder / "job.toml")])
 
@@ -273,6 +273,15 @@ def test_atoll_up_succeeds_if_a_host_is_down_at_the_end(tmp_path):
     hooks = shlex.join([f"start={STAYS_AWAY}", dies])
     code, out, err = up_on_two_hosts(tmp_path, "up", 7, hooks=hooks).end()
     assert (code, stored_in(out, is_last_line=True)[0]) == (0, 7), err
+
+
+def test_atoll_up_waits_for_the_host_with_the_newest_checkpoint(tmp_path):
+    for host, rounds in (("palm", 2), ("reef", 7)):
+        Run(tmp_path / host, "DiLoCo", rounds, "--job=job", CHECKPOINT_URL="saved").ends(0)
+    is_late = shlex.quote("start=time.sleep(3 * ('reef' in island))")
+    flags, keys = ("--resume", "saved"), "min_islands = 1"
+    code, out, err = up_on_two_hosts(tmp_path, "up", 8, *flags, hooks=is_late, keys=keys).end()
+    assert (code, re.findall(r"restored round (\d+)", out)) == (0, ["7"]), out + err
 
 
 def test_atoll_up_saves_on_every_host_and_resumes(tmp_path):
