@@ -47,6 +47,7 @@ class AttachedModel:
         """The names that torch gives the parameters, where wrappers change them."""
         self._method, self._is_collective = method, is_collective
         self.frozen = frozen.digests_of(model, rows_of)
+        self._frozen_watch = frozen.FrozenWatch(model)
         self._watch = ModelWatch(model, method, may_cast=True)
         self._schedule: UnkeptSchedule | None = None
         self._has_warned = False
@@ -101,6 +102,7 @@ class AttachedModel:
     def check(self) -> None:
         """Checks the model before an exchange. Raises MisuseError if parameters were replaced."""
         self._watch.check()
+        self._frozen_watch.check()
         if self._watch.take_load() and not self._has_warned:
             self._has_warned = True
             logger.warning(

@@ -1,15 +1,16 @@
-"""Checks that all islands have the same frozen parameters, which are never exchanged.
+"""Checks that all islands have and keep the same frozen parameters, which are never exchanged.
 
 Members publish the digests, and a joiner compares its own before it fetches anything.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from atoll.errors import MismatchError
-from atoll.model.tensors import parameters_of, shard_of
+from atoll.model.tensors import is_wrapper, local_of, parameters_of, sample_of, shard_of
 from atoll.state.manifest import bytes_of
 
 if TYPE_CHECKING:
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
     RowsOf = Callable[[str, torch.Tensor], torch.Tensor]
     """Returns the part of a named parameter that this peer's shard group has."""
+
+logger = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 64 << 20
 """The number of bytes copied from an accelerator at a time."""
@@ -48,6 +51,48 @@ def check(mine: Mapping[str, str], theirs: object) -> None:
             f"the frozen parameter {wrong[0]}{more} differs from the job's; load the same weights "
             "on every island, or make them from the same seed"
         )
+
+
+class FrozenWatch:
+    """Warns once if the script changes a frozen parameter, as it may a router's bias."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._model, self._calls = model, 0
+        self._samples = {
+            name: (_kind_of(parameter), _sampled_bytes(parameter))
+            for name, parameter in parameters_of(model).items()
+            if not parameter.requires_grad and _kind_of(parameter)
+        }
+
+    def check(self) -> None:
+        """Compares at calls 1, 2, 4, 8 and so on, because reading waits for the accelerator."""
+        self._calls += 1
+        if not self._samples or self._calls.bit_count() > 1:
+            return
+        for name, parameter in parameters_of(self._model).items():
+            kind, sample = self._samples.get(name, ((), b""))
+            if kind and kind == _kind_of(parameter) and sample != _sampled_bytes(parameter):
+                self._samples = {}
+                logger.warning(
+                    "the frozen parameter %s has changed, but islands do not share it, and "
+                    "restarts and exports have its first values; register it as a buffer",
+                    name,
+                )
+
+
+def _kind_of(parameter: torch.Tensor) -> tuple[object, ...]:
+    """Returns what must be equal for two samples to be compared, or () if none can be read."""
+    local = local_of(parameter)
+    if is_wrapper(local) or local.is_meta or 0 in (local.numel(), local.untyped_storage().size()):
+        return ()
+    return local.shape, local.dtype, local.device
+
+
+def _sampled_bytes(parameter: torch.Tensor) -> bytes:
+    import torch
+
+    sample = sample_of(parameter).to("cpu", copy=True, memory_format=torch.contiguous_format)
+    return bytes(bytes_of(sample.view(torch.uint8)))
 
 
 def digest_of(tensor: torch.Tensor) -> str:

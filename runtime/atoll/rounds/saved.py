@@ -102,7 +102,7 @@ class SavedOuter(SavedState):
         """Calls `SharedOuter.resume_from` with what a script or a trainer has saved. Changed
         settings take effect as after a checkpoint of atoll's."""
         has_vectors, own = state.get("position") is None, self._state.settings
-        values = state if has_vectors else state["position"]
+        values: Any = state if has_vectors else state["position"]
         if isinstance(values, int) or values.get("settings", own) == own:
             self.shared.resume_from(state)
             return

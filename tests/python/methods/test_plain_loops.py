@@ -208,3 +208,23 @@ def test_a_fault_clears_the_moments_of_a_kept_optimizer(fault):
             outer.step()
         assert outer.progress.steps == 132
     assert all(float(p.abs().max()) < 18 for p in outer.named_outer_parameters().values())
+
+
+@pytest.mark.parametrize("change", ["none", "cast", "in place", "replaced"])
+def test_a_frozen_parameter_that_the_script_changes_is_named(change, caplog):
+    with atoll.join(ALONE) as session:
+        model = Model()
+        model.bias = torch.nn.Parameter(torch.full((130,), 0.3), requires_grad=False)
+        model.unused = torch.nn.Parameter(torch.tensor(math.nan), requires_grad=False)
+        inner = torch.optim.SGD(model.parameters())
+        outer = atoll.Auto(session, model, inner, **EXACT)
+        for step, _ in enumerate(session.batches(range(999), batch_size=1, steps=120)):
+            if step > 30 and change == "cast":
+                model.bias.data = model.bias.data.bfloat16()
+            elif step > 30 and change == "in place":
+                model.bias.data += 0.001
+            elif step > 30 and change == "replaced":
+                model.bias = torch.nn.Parameter(model.bias + 0.001, requires_grad=False)
+            outer.step()
+    assert caplog.text.count("frozen parameter") == (change in ("in place", "replaced"))
+    assert "unused" not in caplog.text
