@@ -155,6 +155,8 @@ class Job:
         self._stop_reason = ""
         self._attempt = 0
         self._final_round = 0  # of a job that other launchers' islands have completed
+        self._others_round = 0  # the last one that was seen with only those islands in the job
+        self._is_job_stopped = False
         self._last_words = LastWords(
             {one.label(n) for one in plan.islands if one.count > 1 for n in range(one.count)},
             display.line,
@@ -224,7 +226,7 @@ class Job:
             self._saves.newest,
             self._saves.statuses,
             self._last_holders(),
-            self._final_round,
+            self._final_round or self._round_missed_at_stop(),
         )
         islands = self._supervisor.islands
         verdict = self._observer.verdict
@@ -417,8 +419,12 @@ class Job:
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(self._plan.floor)
         if event.kind is Kind.STOPPING:
-            self._order_saves()
-            self._feed(sv.JobStopped())
+            self._on_job_stopped()
+
+    def _on_job_stopped(self) -> None:
+        self._is_job_stopped = True
+        self._order_saves()
+        self._feed(sv.JobStopped())
 
     def _on_status(self, status: pb.StatusReply) -> None:
         self._watchdog.check(status, self._children.running)
@@ -426,6 +432,8 @@ class Job:
             self._display.show_verdict(self._observer.verdict)
         self._present = {peer.info.island for peer in status.peers}
         others = len(self._present - self._islands.keys())
+        if others and others == len(self._present):
+            self._others_round = status.round
         for peer in status.peers:
             if peer.info.island in self._islands and not peer.restored:
                 self._record_peer(peer.info.island, peer.info.id, peer.info.id in status.members)
@@ -434,6 +442,9 @@ class Job:
                     self._feed(sv.Contributed(island=peer.info.island))
             elif peer.work:
                 self._feed(sv.OthersWorking())
+        is_stop_new = status.verdict.stage == Stage.STOPPING and not self._is_job_stopped
+        if is_stop_new and others < self._other_island_count:
+            self._on_job_stopped()  # Its event may come later, and these islands are not lost.
         if others != self._other_island_count:
             self._other_island_count = others
             self._feed(sv.OthersPresent(count=others))
@@ -630,6 +641,13 @@ class Job:
     def _order_saves(self) -> None:
         for island in self._islands:
             self._saves.order(island, SAVE)
+
+    def _round_missed_at_stop(self) -> int:
+        """Returns the round at which the job was stopped if it had left these islands behind, or 0.
+        Members of one view may be a round apart."""
+        held = max([self._saves.stored_round, *(one.round for one in self._saves.statuses)])
+        is_stopped = self._is_job_stopped or (self._plan.hosts and self._stop_reason)
+        return self._others_round if is_stopped and self._others_round > held + 1 else 0
 
     def _last_holders(self) -> list[str]:
         """Returns the islands that exited with 0, or else those that no operator has removed."""

@@ -445,7 +445,8 @@ class Supervisor:
         remaining = len(self.islands) - len(given_up) + self._other_island_count
         # Islands that were asked to leave lower the floor.
         floor = max(min(1, self._floor), self._floor - len(self._islands_in(IslandState.LEFT)))
-        if not given_up or remaining >= floor or self._outcome or self._job_complete:
+        is_ending = self._outcome or self._job_complete or self._job_stopped
+        if not given_up or remaining >= floor or is_ending:
             return []
         islands = "island is" if remaining == 1 else "islands are"
         message = f"{remaining} {islands} left, and the job needs {floor}"

@@ -239,6 +239,23 @@ def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
     assert not re.search("to export|NOT stored", down.log())
 
 
+def test_a_site_that_left_before_a_stop_does_not_offer_its_old_model(tmp_path):
+    step = "time.sleep(0.01)"
+    with Run(tmp_path / "left", "DiLoCo", FOREVER, "--min-islands=2", step=step) as left:
+        with Run(
+            tmp_path / "other", "DiLoCo", FOREVER, f"--join={left.address}", step=step
+        ) as other:
+            left.until(lambda: left.round)
+            assert atoll("drain", left.address, "island-0").returncode == 0
+            left.until(lambda: left.events("exited"))
+            left.until_round(left.round + 30)
+            assert atoll("stop", left.address).returncode == 0
+            assert_holds_the_last_round(other, 5)
+        left.ends(5)
+    assert "(the job went on to round " in left.log()
+    assert not re.search("to export|NOT stored", left.log())
+
+
 def test_a_second_job_is_kept_out_of_a_running_jobs_checkpoints(tmp_path):
     Run(tmp_path, "DiLoCo", 1, "", name="earlier", CHECKPOINT_URL="earlier").ends(0)
     with Run(tmp_path, "DiLoCo", FOREVER, "", step="hang()", CHECKPOINT_URL="bucket") as first:
