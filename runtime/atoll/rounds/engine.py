@@ -106,7 +106,7 @@ class Rounds:
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, parity_every)
-        self._optimizers: list[torch.optim.Optimizer] = []  # those that a fault resets
+        self._optimizers: list[torch.optim.Optimizer] = []  # all that step the model
         self.pilot = Pilot(self.shared, self.tally, policy, self.shared.layout.fragments[0].device)
         self.screen = Screen(self.shared, exchange, self.tally)
         self._is_late = "overlap" in schedule.identity
@@ -179,6 +179,8 @@ class Rounds:
         )
         self.exchange.prepare()
         self.begin_round(shared.round)
+        if shared.course.done.steps:
+            self.helm.rate.ramp_fresh(self._optimizers)
         if self.pilot.stopwatch is not None and self.has_share:
             # After a resume, the ops left over from the last round carry this one's first steps.
             self.tally.record_share(shared.round - 1, True)
@@ -501,6 +503,7 @@ class Rounds:
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         self.session.sibling.once(self.copies.after_write)
         if self.guard.take_refusal(self._optimizers) | self.screen.take_reset(self._optimizers):
+            self.helm.rate.ramp_fresh(self._optimizers)
             self.reset_model()
 
     def reset_model(self) -> None:

@@ -228,3 +228,44 @@ def test_a_frozen_parameter_that_the_script_changes_is_named(change, caplog):
             outer.step()
     assert caplog.text.count("frozen parameter") == (change in ("in place", "replaced"))
     assert "unused" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "position", "moments", "is_ramped"),
+    [
+        ("Auto", 12, "none", True),
+        ("Auto", 12, "cleared by a fault", True),
+        ("Auto", 12, "loaded later", False),
+        ("Auto", 0, "none", False),
+        ("LocalSGD", 12, "none", False),
+    ],
+)
+def test_a_fresh_adam_is_ramped_in_the_middle_of_a_run(kind, position, moments, is_ramped):
+    """With a constant gradient, each of Adam's steps is as long as its rate."""
+    with atoll.join(ALONE) as session:
+        model = torch.nn.ParameterList([torch.zeros(1)])
+        inner = torch.optim.Adam(model.parameters(), 0.01)
+        outer = getattr(atoll, kind)(
+            session, model, inner, sync_every=12, resume_from={"position": position}
+        )
+
+        def take(gradient=1.0):
+            before, model[0].grad = model[0].item(), torch.tensor([gradient])
+            inner.step()
+            length = (before - model[0].item()) / 0.01
+            outer.step()
+            return length
+
+        if moments == "loaded later":
+            twin = torch.optim.Adam(model.parameters(), 0.0)
+            model[0].grad = torch.ones(1)
+            twin.step()
+            inner.state.update(twin.state)
+        if moments == "cleared by a fault":
+            for step in range(120):
+                take(math.nan if step == 119 else 1.0)
+        lengths = [take() for _ in range(110)]
+        outer.finish()
+    expected = [1 - is_ramped * 0.9**t for t in range(1, 111)]
+    assert lengths == pytest.approx(expected, abs=1e-3)
+    assert inner.param_groups[0]["lr"] == 0.01

@@ -95,7 +95,7 @@ class Auto(Method):
             steps: The run's length, if the loop does not use `Session.batches`.
             codec: "fp32" turns compression off.
             inner_gain: A factor on the inner learning rate, but not on its weight decay. Adam's
-                beta2 rises with it, to 0.99 at most. 1 leaves the inner optimizer alone.
+                beta2 rises with it, to 0.99 at most. 1 leaves both as they are.
             fragments: The parts of the model that are exchanged in turn, at most one for each
                 tensor. Defaults to 4 from 100 M parameters on, and to 1 below. A quorum needs 1.
             replay: An earlier run's log folder, whose decisions this run repeats.

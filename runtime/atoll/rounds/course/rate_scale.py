@@ -1,4 +1,5 @@
 """Factors on the inner learning rate: `lr_scale`, and `inner_gain`, which spares weight decay.
+A method with a gain also ramps the rate of an Adam that begins without moments in mid-run.
 
 The rate is scaled only while the optimizer steps. Schedules, scripts and checkpoints see their own
 value, so the factor applies exactly once however the rate is computed. The same holds for the beta2
@@ -10,16 +11,19 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from atoll.model.optimizers import averages_squares, is_normalized, parts_of
+from atoll.model.optimizers import averages_squares, is_normalized, parts_of, state_of
 from atoll.rounds.course.settings import Adjustable, Settings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     import torch
 
 _MOST_BETA2 = 0.99
 """A longer average gained nothing more, and would follow a rising gradient too slowly."""
+_RAMP_STEPS = 100
+"""A ramp is 1 - beta1^t, which undoes Adam's correction of its momentum. The first gradients then
+count as much as later ones, and not several times as much."""
 
 
 def beta2_for(beta2: float, gain: float) -> float:
@@ -48,6 +52,7 @@ class RateScale(Adjustable):
         self._scale = 1.0
         self._gain: float | None = None
         self._own: list[tuple[dict[str, Any], str, Any]] = []
+        self._ramped: dict[int, int] = {}  # the steps taken so far, by the optimizer's id
 
     def include(self, other: torch.optim.Optimizer) -> None:
         """Also scales an optimizer that trains another part of the model."""
@@ -66,7 +71,17 @@ class RateScale(Adjustable):
     def adjust(self, changed: Settings) -> None:
         self._scale = changed.get("lr_scale", self._scale)
         self._gain = changed.get("inner_gain")
-        while (self._scale, self._gain or 1) != (1, 1) and self._unhooked:
+        self._hook()
+
+    def ramp_fresh(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+        """Begins a ramp for those that have no moments, neither now nor at their next step."""
+        if self._gain is not None:
+            fresh = (one for one in optimizers if averages_squares(one) and not state_of(one))
+            self._ramped |= dict.fromkeys(map(id, fresh), 0)
+            self._hook()
+
+    def _hook(self) -> None:
+        while ((self._scale, self._gain or 1) != (1, 1) or self._ramped) and self._unhooked:
             optimizer, hook = self._unhooked.pop()
             optimizer.register_step_pre_hook(hook)
             optimizer.register_step_post_hook(self._restore)
@@ -76,6 +91,7 @@ class RateScale(Adjustable):
     ) -> None:
         self._restore()  # A step may have raised, or may call its base class's.
         gain = (self._gain or 1.0) if has_gain else 1.0
+        ramp_step = self._count_ramp(optimizer)
         for group in optimizer.param_groups:
             values = {"lr": group["lr"] * (self._scale * gain)}
             if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
@@ -83,9 +99,19 @@ class RateScale(Adjustable):
             match group.get("betas"):
                 case (beta1, float(beta2)) if has_beta2:
                     values["betas"] = beta1, beta2_for(beta2, gain)
+                    if ramp_step:
+                        values["lr"] *= 1 - float(beta1) ** ramp_step
             for key, value in values.items():
                 self._own.append((group, key, group[key]))
                 group[key] = value
+
+    def _count_ramp(self, optimizer: torch.optim.Optimizer) -> int:
+        """Returns the number of this step in the optimizer's ramp, or 0 outside of one."""
+        taken = self._ramped.pop(id(optimizer), _RAMP_STEPS)
+        if taken == _RAMP_STEPS or (not taken and state_of(optimizer)):
+            return 0
+        self._ramped[id(optimizer)] = taken + 1
+        return taken + 1
 
     def _restore(self, *_: object) -> None:
         while self._own:
