@@ -430,6 +430,8 @@ class IslandCheckpoints:
 
     def save(self, *, is_interrupted: bool = False) -> None:
         """Starts to store the last round. `is_interrupted` means that the next has begun."""
+        if self._last.committed is None and not is_interrupted and self._is_restored_elsewhere():
+            self.round_over(epoch=0)  # No view of this run has committed it.
         committed, saved = self._last.committed, self.saved
         if committed is None:
             return
@@ -453,6 +455,14 @@ class IslandCheckpoints:
         finally:
             self._last.store()
             self._ending.is_copying = False
+
+    def _is_restored_elsewhere(self) -> bool:
+        """Returns whether the state is still that of a checkpoint which only another site has."""
+        site, saved = self._site, self.saved
+        if site is None or saved is None or not self._last.places or self._has_stepped:
+            return False
+        is_as_restored = saved.beginning is not None and saved.beginning.round == saved.round
+        return is_as_restored and site.lacks(saved.round)
 
     def _take_snapshots(self, saved: Checkpointable, committed: Committed) -> list[WriteRequest]:
         place, requests = committed.places[0], []

@@ -151,6 +151,10 @@ class Site:
                 if mate.shard == self.member.shard and mate.peer not in live_peers():
                     self.places[0].shared.root.remove_mark(mate.mark)
 
+    def lacks(self, round_: int) -> bool:
+        """Returns whether this site had no checkpoint of that round or a later one as it joined."""
+        return self._found is None or self._found[1].round < round_
+
     def protect_newer(self, round_: int, line: str) -> None:
         """Pins and reports a checkpoint of an earlier run that is ahead of the job's state."""
         if self._found is None:

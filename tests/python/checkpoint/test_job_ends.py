@@ -212,6 +212,25 @@ def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
         assert resumed.log().count("goes on with the moments of round 2") == 1
 
 
+@pytest.mark.parametrize(
+    ("kind", "flags"), [("DiLoCo", ""), ("DiLoCo", "--nproc-per-node=2"), ("replicas", "")]
+)
+def test_a_site_that_missed_the_end_stores_it_when_the_job_runs_again(tmp_path, kind, flags):
+    for site, rounds in (("behind", 2), ("ahead", 5)):
+        first = Run(tmp_path / site, kind, rounds, flags, name="first", CHECKPOINT_URL="saved")
+        first.ends(0)
+    waits = f"--min-islands=2 {flags}"
+    with Run(tmp_path / "behind", kind, 5, waits, CHECKPOINT_URL="saved") as behind:
+        joins = f"--join={behind.address} {flags}"
+        assert Run(tmp_path / "ahead", kind, 5, joins, CHECKPOINT_URL="saved").ends(0)[0] == 5
+        assert behind.ends(0) == (5, f"{tmp_path}/behind/saved")
+    ours, theirs = (
+        [path.read_bytes() for path in sorted(site.glob("saved/**/round-*05-*/parameters-*"))]
+        for site in (tmp_path / "behind", tmp_path / "ahead")
+    )
+    assert ours == theirs != []
+
+
 def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):
     _, url = Run(tmp_path / "late", "DiLoCo", 30, "").ends(0)
     step = "time.sleep(0.2 if session.size == 1 and done < 30 else 0.003)"
