@@ -14,6 +14,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -146,7 +147,12 @@ def append(folder: Path, island: str, entry: Entry | Restart, shard: int = 0) ->
                 file.truncate(old_size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     except OSError as error:
-        logger.warning("%s: %s; the journal of samples is incomplete", path, error.strerror)
+        _warn_once(path, error.strerror)
+
+
+@cache
+def _warn_once(path: Path, cause: str | None) -> None:
+    logger.warning("%s: %s; the journal of samples is incomplete", path, cause)
 
 
 def restart_of(line: str) -> Restart | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from atoll.data.journal import Entry, Restart, audit, line_of, parse, read
+from atoll.data.journal import Entry, Restart, append, audit, line_of, parse, read
 from atoll.data.shards.items import ShardPiece
 
 
@@ -139,3 +139,10 @@ def test_a_restart_voids_later_rounds(tmp_path):
     assert result == {"island-0": before[:2], "island-0 (1)": after}
     assert audit(result, samples=9, passes=1).problems == ()
     assert audit(read(first), samples=8, passes=1).problems == ()
+
+
+def test_a_full_disk_is_reported_once(tmp_path, caplog):
+    (tmp_path / "ledger-reef.jsonl").symlink_to("/dev/full")
+    for one in GOOD:
+        append(tmp_path, "reef", one)
+    assert caplog.text.count("the journal of samples is incomplete") == 1
