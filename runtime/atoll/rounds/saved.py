@@ -106,7 +106,6 @@ class SavedOuter(SavedState):
         if isinstance(values, int) or values.get("settings", own) == own:
             self.shared.resume_from(state)
             return
-        values = values if has_vectors else self.shared.values() | values
         resumed = self._resumed({**values, "identity": {**values["settings"], "parameters": None}})
         self.shared.resume_from(
             resumed.values if has_vectors else {"position": resumed.values}, resumed.kinds

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from atoll.state.manifest import Manifest
     from atoll.state.transfer import Download
 
-_POSITION = ("round", "index", "ledger", "stream", "course")
+_POSITION = ("round", "index", "ledger", "stream", "course", "blocks")
 
 
 class Cadence(Protocol):
@@ -296,8 +296,8 @@ class SharedOuter(JobState):
         stored = sum(name.partition(".")[0] == "theta" for name in state)
         if stored not in (0, self.fragments):
             raise errors.MisuseError(
-                f"the resumed state was saved with fragments={stored}, and this script has "
-                f"{self.fragments}; keep that number, or resume from atoll's own checkpoint"
+                f"the resumed state has {stored} fragments, and this script's method has "
+                f"{self.fragments}; keep its fragments=, or resume from atoll's own checkpoint"
             )
         mine = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         try:

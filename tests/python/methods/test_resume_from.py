@@ -8,11 +8,12 @@ import torch
 from churn import Model
 
 import atoll
-from atoll.errors import MisuseError
+from atoll.errors import MismatchError, MisuseError
 
 WHOLE, CUT = atoll.Auto, partial(atoll.Auto, fragments=4)
 DILOCO = partial(atoll.DiLoCo, sync_every=20)
 DELAYED = partial(atoll.DiLoCo, sync_every=20, delay_steps=2)
+NOLOCO = partial(atoll.NoLoCo, sync_every=20)
 
 
 def train(make, steps, model=None, **options):
@@ -62,5 +63,11 @@ def test_the_choices_of_auto_do_not_overrule_another_method(after, has_vectors, 
 
 
 def test_vectors_of_other_fragments_are_refused_by_name():
-    with pytest.raises(MisuseError, match="saved with fragments=4, and this script has 1"):
+    with pytest.raises(MisuseError, match="has 4 fragments, and this script's method has 1"):
         train(WHOLE, 80, resume_from=train(CUT, 40)[0].state_dict())
+
+
+@pytest.mark.parametrize(("before", "after"), [(DILOCO, NOLOCO), (NOLOCO, DILOCO)])
+def test_a_position_that_counts_samples_in_another_way_is_refused(before, after):
+    with pytest.raises(MismatchError, match="counts samples in another way"):
+        train(after, 80, resume_from={"position": position_of(train(before, 40)[0])})
