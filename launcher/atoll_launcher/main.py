@@ -288,10 +288,10 @@ def status(address: str | None, as_json: bool, tls: Path | None) -> int:
         resolved, identity = locate_job(address, tls)
         return show_status(resolved, as_json=as_json, identity=identity)
     except NoJob:
-        from atoll_launcher.watch import ended_jobs
+        from atoll_launcher.watch import ended_jobs, running_jobs
 
         ended = None if as_json else ended_jobs.load(address)
-        if ended is None:
+        if ended is None or (ended.code is None and running_jobs.is_running_at(ended.address)):
             raise
         print(ended_jobs.summary(ended), flush=True)
         if ended.code is None:
