@@ -160,7 +160,7 @@ _SMOKE = Scale(
 )
 STUDIES = {
     "small": Study(scale=_SMALL, rates=(8e-3, 4e-3, 16e-3), arms=(*ARMS,), seeds=(0, 1)),
-    "deeper": Study(scale=_DEEPER, rates=(4e-3, 2e-3, 8e-3)),
+    "deeper": Study(scale=_DEEPER, rates=(4e-3, 2e-3, 8e-3, 16e-3)),
     "medium": Study(scale=_MEDIUM, rates=(2e-3, 1e-3, 4e-3), arms=(*ARMS,), seeds=(0, 1)),
     "large": Study(scale=_LARGE, rates=(1.5e-3, 7.5e-4, 3e-3), arms=("data-parallel", "auto")),
     "full": Study(scale=_FINE, rates=(2e-4, 1e-4, 4e-4)),
