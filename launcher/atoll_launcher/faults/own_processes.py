@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.pb import control_pb2 as pb
+from atoll_launcher.process_start import start_of
 
 LISTENING = "0A"
+_ENDED = 1 << 62  # later than any start
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,14 +104,6 @@ def _pids_by_inode(inodes: set[int]) -> dict[int, int]:
             continue
         pid = int(entry.name)
         for inode in set(sockets_of(pid).values()) & inodes:
-            candidate = (_start_time(pid), pid)
+            candidate = (start_of(pid) or _ENDED, pid)
             oldest[inode] = min(candidate, oldest.get(inode, candidate))
     return {inode: pid for inode, (_, pid) in oldest.items()}
-
-
-def _start_time(pid: int) -> int:
-    """Returns a process's start time in clock ticks since boot (proc(5), field 22)."""
-    try:
-        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
-    except OSError:
-        return 1 << 62

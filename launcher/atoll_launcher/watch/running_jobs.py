@@ -15,6 +15,7 @@ from pathlib import Path
 
 from atoll.config import parse_addresses
 from atoll_launcher.exit_codes import LauncherError, NoJob
+from atoll_launcher.process_start import start_of
 
 REGISTRY_DIR = Path(".atoll/running")
 
@@ -43,7 +44,7 @@ def register(
         "operates": operates,
         "checkpoints": checkpoints and _location(checkpoints),
         "pid": os.getpid(),
-        "started": _start_of(os.getpid()),
+        "started": start_of(os.getpid()),
     }
     path = REGISTRY_DIR / f"{os.getpid()}.json"
     with contextlib.suppress(OSError):
@@ -118,22 +119,13 @@ def _location(url: str) -> str:
     return url.rstrip("/") if "://" in url else os.path.realpath(os.path.expanduser(url))
 
 
-def _start_of(pid: int) -> str:
-    """Returns a live process's start time, which tells it from a later one with the same id."""
-    try:
-        state, *fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return ""
-    return "" if state == b"Z" else fields[18].decode()
-
-
 def _registered() -> Iterator[RunningJob]:
     """Yields the records of the launchers that are alive."""
     for path in sorted(REGISTRY_DIR.glob("*.json")):
         try:
             record = json.loads(path.read_text())
             os.kill(pid := int(record["pid"]), 0)
-            if record.get("started") not in (None, _start_of(pid)):
+            if record.get("started") not in (None, start_of(pid)):
                 continue
         except PermissionError:
             pass  # The process is alive but belongs to another user.

@@ -55,7 +55,7 @@ def test_a_dead_launcher_stays_dead_when_its_process_id_is_used_again():
     with register(ADDRESS, None, operates=True):
         (path,) = running_jobs.REGISTRY_DIR.iterdir()
         assert running_jobs.is_running_at(ADDRESS)
-        path.write_text(json.dumps(json.loads(path.read_text()) | {"started": "1"}))
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"started": 1}))
         assert not running_jobs.is_running_at(ADDRESS)
 
 
