@@ -392,6 +392,12 @@ class SessionSettings:
     connect_timeout_s: float = setting(
         20.0, "How long joining may wait for the coordinator.", minimum=0.1
     )
+    rejoin_timeout_s: float | None = setting(
+        None,
+        "How long an island that has lost the job or its coordinator tries to get back, in the "
+        "same process; not set: for as long as the job may live; 0: it ends at once.",
+        minimum=0,
+    )
     heartbeat_s: float = setting(
         0.5,
         "Interval of heartbeats on an idle connection. Keep it at or below a fifth of every "
