@@ -1,13 +1,14 @@
 """The exact result of every method for a fixed seed, which a refactor must not change.
 
 The inner steps are deterministic and islands are ranked by name, so a run gives the same bits on
-every machine. `python tests/python/methods/test_golden.py` rewrites golden.json.
+every machine. `python tests/python/methods/test_golden.py [NAME ...]` rewrites golden.json.
 """
 
 from __future__ import annotations
 
 import json
 import sys
+import tempfile
 import threading
 from pathlib import Path
 from typing import Any
@@ -69,20 +70,64 @@ RUNS: dict[str, tuple[str, int, dict[str, Any]]] = {
     "sparse, even norms": ("SparseLoCo", 3, {"k": 32, "even_norms": True}),
     "noloco": ("NoLoCo", 4, {}),
     "noloco, three": ("NoLoCo", 3, {"seed": 5}),
+    "noloco, int8": ("NoLoCo", 4, {"codec": "int8"}),
+    "noloco, bf16, three": ("NoLoCo", 3, {"codec": "bf16"}),
+    "auto 0.2": ("Auto", 3, {}),
+    "auto 0.2, fragments": ("Auto", 3, {"fragments": 4}),
+    "auto 0.2, quorum": ("Auto", 3, {"quorum": 2}),
 }
 
+DECISIONS = [  # codec, delay_steps, outer_lr, outer_momentum
+    ("two_bit", 0, 1.0, 0.0),
+    ("int8", 0, 1.0, 0.0),
+    ("two_bit", 2, 1.0, 0.5),
+    ("two_bit", 1, 0.87, 0.7),
+    ("two_bit", 0, 1.0, 0.3),
+]
+"""What `Auto` replays from its third round on."""
 
-def run(name: str) -> list[str]:
+
+def with_records(options: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Writes the records that take the clock out of a run of `Auto`, as release 0.2 wrote them."""
+    names = ("codec", "delay_steps", "outer_lr", "outer_momentum")
+    plans = [dict(zip(names, one, strict=True)) for one in DECISIONS]
+    rest = {"sync_every": STEPS, "inner_gain": 1.0}
+    lines = (json.dumps({"round": 2 + at, **plan, **rest}) for at, plan in enumerate(plans))
+    (folder / "decisions-a.jsonl").write_text("\n".join(lines))
+    if "quorum" not in options:
+        return {**options, "replay": folder}
+    actions = []
+    for op in range(7):  # Moment 2n - 1 is step n. A result arrives two steps after its launch.
+        moment = 2 * STEPS * (op + 1) - 1
+        actions += [[moment, name, op] for name in ("contribute", "launch", "begin")]
+        actions += [[moment + 4, "absorb", op]]
+    (folder / "quorum").write_text("\n".join(map(json.dumps, actions[:-1])))
+    quorum = atoll.Quorum(least=options["quorum"], replay=str(folder / "quorum"))
+    return {**options, "replay": folder, "quorum": quorum}
+
+
+def hold_some(model: Model, round_: int) -> None:
+    """Keeps half of a layer at zero, and from the fifth round on a row of another."""
+    model.blocks[0].weight.data[:, ::2] = 0
+    if round_ >= 4:
+        model.blocks[1].weight.data[3] = 0
+
+
+def run(name: str, folder: Path) -> list[str]:
     """Returns a digest of each island's parameters, outer state and private tensors."""
     kind, founders, options = RUNS[name]
     resume = threading.Event()
 
     if "overlap" in options:
         options = {"outer_lr": 0.7, **options}
+    if kind == "Auto":
+        options = with_records(options, folder)
     make = method(kind, sync_every=STEPS, **options)
 
     def on_step(job: Job, island: Island, round_: int, step: int) -> None:
         """Stalls the second island for two rounds if the method has a straggler proxy."""
+        if kind == "Auto":
+            hold_some(island.model, round_)
         if "straggler_s" not in options:
             return
         if island is job.islands[1] and len(island.sums) == STEPS + 2:
@@ -115,11 +160,14 @@ def digest_of(island: Island) -> str:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_results_match_the_golden_digests(name):
-    assert run(name) == json.loads(TABLE.read_text())[name]
+def test_results_match_the_golden_digests(name, tmp_path):
+    assert run(name, tmp_path) == json.loads(TABLE.read_text())[name]
 
 
 if __name__ == "__main__":
     chosen = sys.argv[1:] or list(RUNS)
-    table = {name: run(name) for name in chosen}
+    table = json.loads(TABLE.read_text())
+    for name in chosen:
+        with tempfile.TemporaryDirectory() as folder:
+            table[name] = run(name, Path(folder))
     TABLE.write_text(json.dumps(table, indent=2) + "\n")
