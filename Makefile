@@ -138,6 +138,7 @@ chromium:
 
 test-tools: $(package_stamp) build-wan/wan_emulator etcd prometheus sshd chromium
 	@$(call want,ip,iproute2,several machines)
+	@$(call want,nft,nftables,firewalls and NAT)
 
 # ---- use -----------------------------------------------------------------------------------------
 
@@ -219,6 +220,12 @@ bench-elastic: bench-elastic-step  ## an elastic island's speed, and what a kill
 
 wan: install build-wan/wan_emulator  ## all-reduce over emulated wide-area networks; needs root (WAN_ARGS="clean --mtu 9000")
 	@OMP_NUM_THREADS=1 $(BIN)/python tests/wan/wan_measure.py $(WAN_ARGS)
+
+.PHONY: month
+month: install build-wan/wan_emulator  ## pretraining on four sites through a month's outages, in 20 minutes; needs root (MONTH_ARGS="--seed 2 --minutes 20")
+	@$(call want,ip,iproute2,several machines)
+	@$(call want,nft,nftables,firewalls and NAT)
+	@$(BIN)/python tests/wan/month.py $(MONTH_ARGS)
 
 build-wan/wan_emulator: $(wildcard tests/wan/emulator/*) CMakeLists.txt | $(deps_stamp)
 	@echo "==> building the emulator of wide-area networks"

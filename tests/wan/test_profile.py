@@ -80,5 +80,5 @@ def test_an_invalid_profile_is_refused_with_its_cause(text, message):
 
 
 def test_an_unknown_name_lists_the_known_profiles():
-    with pytest.raises(ProfileError, match="home-uplinks, lossy, three-continents, transatlantic"):
+    with pytest.raises(ProfileError, match="home-uplinks, lossy, month, three-continents"):
         load("mars")

@@ -3,10 +3,11 @@
 //   wan_emulator --name NAME --hosts N --control SOCKET [--mtu 1500] [--seed 1] [--offload on|off]
 //                [--congestion NAME]
 //
-// Host I is the network namespace NAME-I with the address 10.77.0.(I+1). All its traffic to other
-// hosts passes through this process. Lines start at 1 Gbit/s and paths without delay; commands on
-// the Unix socket SOCKET change that (control.h). The emulator prints one line of JSON when all
-// hosts are ready, and exits on SIGTERM, on SIGINT, or when its parent dies.
+// Host I is the network namespace NAME-I with the address 10.77.0.(I+1), which it may change to any
+// 10.77.N.(I+1). All its traffic to other hosts passes through this process. Lines start at
+// 1 Gbit/s and paths without delay; commands on the Unix socket SOCKET change that (control.h). The
+// emulator prints one line of JSON when all hosts are ready, and exits on SIGTERM, on SIGINT, or
+// when its parent dies.
 //
 // The exit code is 2 for wrong usage, and 3 if the machine cannot run it (no root, no TUN).
 #include <sched.h>
@@ -42,6 +43,8 @@ namespace {
 // The number of packets read from one host before other hosts and due deliveries get a turn.
 constexpr int kPacketsPerTurn = 32;
 constexpr int kPriority = 50;
+// The part of an address that does not select the host.
+constexpr std::uint32_t kAliasBits = 0xff00;
 
 struct Options {
   HostOptions hosts;
@@ -125,7 +128,7 @@ class Emulator {
       const auto packet = std::span<const std::byte>(buffer_).first(static_cast<std::size_t>(got));
       const std::optional<PacketView> view = parse_packet(packet);
       if (!view) continue;
-      const std::uint32_t to = view->to - address_bits(0);
+      const std::uint32_t to = (view->to & ~kAliasBits) - address_bits(0);
       if (to >= network_.hosts() || to == host) continue;
       const Burst burst{host, to, view->segments(), view->segment_bytes(), view->last_bytes()};
       network_.send(burst, monotonic_now(), pieces_);

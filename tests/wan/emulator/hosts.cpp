@@ -134,7 +134,7 @@ void set_up_device(Host host, int mtu) {
   request.ifr_addr = ipv4_address(address_bits(host));
   device_ioctl(socket.get(), SIOCSIFADDR, request);
   request = request_for(kDevice);
-  request.ifr_netmask = ipv4_address(0xffffff00);
+  request.ifr_netmask = ipv4_address(0xffff0000);
   device_ioctl(socket.get(), SIOCSIFNETMASK, request);
   request = request_for(kDevice);
   request.ifr_mtu = mtu;

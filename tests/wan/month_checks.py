@@ -1,0 +1,111 @@
+"""What must hold after `make month`. Each check returns whether it does, and what it has seen."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from month_job import Job, atoll, run
+from month_plan import COORDINATOR, SITES, Fault, Kind
+from month_time import Step
+
+from atoll.data import journal
+
+_PLAIN_PROGRAM = """
+import sys
+
+sys.modules["atoll"] = None  # Importing it would fail.
+import torch, transformers
+
+model = transformers.AutoModelForCausalLM.from_pretrained("model")
+tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+assert tokenizer.decode(tokenizer.encode("def main():")) == "def main():"
+for path in sys.argv[1:]:
+    trained = torch.load(path)
+    logits = model(trained["tokens"]).logits
+    torch.testing.assert_close(logits, trained["logits"], atol=1e-4, rtol=1e-4)
+"""
+
+
+class Check(NamedTuple):
+    claim: str
+    holds: bool
+    seen: str
+
+
+def checks(job: Job, faults: Sequence[Fault], codes: Mapping[str, int | None]) -> Iterator[Check]:
+    """`faults` are those that happened, and `codes` the exit codes before the lab was removed."""
+    yield Check("no script restarts but for a kill", *_restarts(job, faults))
+    yield Check("nobody acts by hand", *_ends(job, codes))
+    yield Check("the states are equal", *_states(job))
+    code, said = atoll("audit", *(f"{site}/logs" for site in SITES), folder=job.folder)
+    yield Check("the audit is clean", code == 0 and "none lost" in said, said.replace("\n", "; "))
+    yield Check("the model has learned", *_losses(job))
+    yield Check("the export loads in plain transformers", *_export(job))
+
+
+def steps_of(job: Job, began_s: float) -> dict[str, list[Step]]:
+    """Returns the sites' steps, with times that count from `began_s`."""
+    entries = [entry for own in _journals(job).values() for entry in own]
+    kept = {(entry.round, peer) for entry in entries for peer in (*entry.used, *entry.read)}
+    return {
+        site: [
+            Step(
+                began_s=note["began_s"] - began_s,
+                ended_s=note["ended_s"] - began_s,
+                is_kept=(note["round"], note["peer"]) in kept,
+            )
+            for note in job.notes(site, "step")
+        ]
+        for site in SITES
+    }
+
+
+def _journals(job: Job) -> dict[str, list[journal.Entry]]:
+    return journal.read(*(job.folder / site / "logs" for site in SITES))
+
+
+def _restarts(job: Job, faults: Sequence[Fault]) -> tuple[bool, str]:
+    restarts = {site: len(job.notes(site, "start")) - 1 for site in SITES}
+    kills = {site: sum((f.kind, f.host) == (Kind.KILL, site) for f in faults) for site in SITES}
+    seen = ", ".join(f"{site} {restarts[site]} for {kills[site]}" for site in SITES)
+    return restarts == kills, f"restarts for kills: {seen}"
+
+
+def _ends(job: Job, codes: Mapping[str, int | None]) -> tuple[bool, str]:
+    problems = [
+        f"{name} {'still ran' if code is None else f'ended with {code}'}: {job.last_line(name)}"
+        for name, code in codes.items()
+        if code != 0 and (name, code) != (COORDINATOR, None)
+    ]
+    return not problems, "; ".join(problems) or "each launcher was started once, and ended with 0"
+
+
+def _states(job: Job) -> tuple[bool, str]:
+    last = [(own[-1].round, own[-1].digest[:12]) for own in _journals(job).values() if own]
+    seen = ", ".join(f"{last.count(one)} sites end round {one[0]} with {one[1]}" for one in {*last})
+    return len(last) == len(SITES) and len({*last}) == 1 and bool(last[0][1]), seen
+
+
+def _losses(job: Job) -> tuple[bool, str]:
+    logs = (path.read_text() for path in job.folder.glob("*/logs/*.log"))
+    found = (re.findall(r"round (\d+): validation loss ([\w.]+)", log) for log in logs)
+    losses = sorted((int(round_), float(loss)) for own in found for round_, loss in own)
+    if not losses:
+        return False, "no site has evaluated"
+    first, last = losses[0][1], losses[-1][1]
+    return last < first, f"the held-out loss went from {first} to {last}"
+
+
+def _export(job: Job) -> tuple[bool, str]:
+    ends = [(site, end) for site in SITES for end in job.events(site, "finished")]
+    stored = [job.folder / site / end["stored_in"] for site, end in ends if end.get("stored_in")]
+    if not stored:
+        return False, "no launcher says where the model is stored"
+    code, said = atoll("export", stored[-1], "--to", "model", folder=job.folder)
+    if code == 0:
+        logits = (f"{site}/logits.pt" for site in SITES)
+        code, said = run([sys.executable, "-c", _PLAIN_PROGRAM, *logits], job.folder)
+    return code == 0, said[-500:] if code else "it gives the logits of all four sites"

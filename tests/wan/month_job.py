@@ -1,0 +1,123 @@
+"""Starts the coordinator and the launchers of `make month`, as an operator would, and reads what
+they leave behind. Each has a folder of its own, which stands for its machine's disk."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from month_network import INSIDE_PORT, OUTSIDE_PORT, Network
+from month_plan import COORDINATOR, ONE_PORT, PUBLIC, SITES
+from wan_lab import ROOT
+
+MODEL = "--width 64 --layers 2 --hidden 128 --vocabulary 1024 --length 32"
+"""The only options of the example that differ from its defaults, apart from the run's length."""
+
+_ATOLL = (sys.executable, "-m", "atoll_launcher")
+_ISLAND = Path(__file__).with_name("month_island.py")
+_ENVIRONMENT = {
+    **{name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")},
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_OFFLINE": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+}
+
+
+def run(command: Sequence[object], folder: Path) -> tuple[int, str]:
+    """Runs a command to its end, and returns its exit code and output."""
+    done = subprocess.run(
+        [*map(str, command)],
+        cwd=folder,
+        env=_ENVIRONMENT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=600,
+    )
+    return done.returncode, done.stdout.strip()
+
+
+def atoll(*words: object, folder: Path) -> tuple[int, str]:
+    return run([*_ATOLL, *words], folder)
+
+
+class Job:
+    """One run's processes and files."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.processes: dict[str, subprocess.Popen[str]] = {}
+
+    def start(self, network: Network, *, steps: int, step_s: float, certificate_s: float) -> None:
+        """Starts all at once. Raises RuntimeError if the certificates cannot be made."""
+        certs, address = self.folder / "certs", f"{network.address(COORDINATOR)}:7000"
+        reached = {
+            PUBLIC: f"--advertise {network.address(PUBLIC)}",
+            ONE_PORT: f"--link-port {INSIDE_PORT} "
+            f"--advertise {network.address(ONE_PORT)}:{OUTSIDE_PORT}",
+        }
+        self._certs("init", "--job", "month")
+        words = f"coordinator --listen {address} --job month --min-islands {len(SITES)}".split()
+        trust = "--tls", certs / "coordinator", "--authority", certs
+        self._spawn(network, COORDINATOR, *words, "--store", "sqlite:store.db", *trust)
+        for site in SITES:
+            identity = self.folder / site / "identity"
+            self._certs("issue", site, "--days", certificate_s / 86400, "--out", identity)
+            words = f"run --join {address} --tls identity {reached.get(site, '')}".split()
+            words += ["--log-dir", "logs", "--events", "events.jsonl"]
+            script = _ISLAND, step_s, "notes.jsonl", *MODEL.split(), "--steps", steps
+            files = "--cache", ROOT / "build-wan/month-text", "--logits", "logits.pt"
+            self._spawn(network, site, *words, *script, *files)
+
+    def notes(self, site: str, kind: str) -> list[dict[str, Any]]:
+        """Returns the lines of month_island.py."""
+        return _lines(self.folder / site / "notes.jsonl", kind)
+
+    def events(self, site: str, kind: str) -> list[dict[str, Any]]:
+        return _lines(self.folder / site / "events.jsonl", kind)
+
+    def last_line(self, name: str) -> str:
+        return (self.folder / name / "output").read_text().strip().rpartition("\n")[2]
+
+    def ended(self) -> list[str]:
+        return [name for name, process in self.processes.items() if process.poll() is not None]
+
+    def kill_script(self, site: str) -> bool:
+        """Sends SIGKILL to a site's script, and returns whether it was running."""
+        pid = self.notes(site, "start")[-1]["pid"]
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/cwd").samefile(self.folder / site):
+                os.kill(pid, signal.SIGKILL)
+                return True
+        return False
+
+    def _certs(self, *words: object) -> None:
+        code, said = atoll("certs", *words, folder=self.folder)
+        if code:
+            raise RuntimeError(said)
+
+    def _spawn(self, network: Network, name: str, *words: object) -> None:
+        folder = self.folder / name
+        folder.mkdir(exist_ok=True)
+        with (folder / "output").open("w") as output:
+            self.processes[name] = network.lab.spawn(
+                network.machine(name),
+                ["setpriv", "--pdeathsig", "KILL", *_ATOLL, *map(str, words)],
+                _ENVIRONMENT,
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+
+
+def _lines(path: Path, kind: str) -> list[dict[str, Any]]:
+    whole = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [line for line in map(json.loads, whole) if line["kind"] == kind]

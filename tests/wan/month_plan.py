@@ -1,0 +1,81 @@
+"""Draws the faults of `make month` from a seed. Pure."""
+
+from __future__ import annotations
+
+import enum
+import random
+from dataclasses import dataclass
+
+COORDINATOR = "coordinator"
+PUBLIC, ONE_PORT = "public", "one-port"
+BEHIND_NAT = ("nat-a", "nat-b")
+SITES = (PUBLIC, ONE_PORT, *BEHIND_NAT)
+
+SHORTEST_S, LONGEST_S = 2.0, 90.0
+_FULL_S = 1000.0
+"""The faults of a run of twenty minutes fall into about this time."""
+
+
+class Kind(enum.StrEnum):
+    OUTAGE = "outage"  # the line drops every packet for `hold_s`
+    RATE = "rate"  # the line has `factor` times its first rate from then on
+    ADDRESS = "address"  # a NAT gets another outside address, and forgets its connections
+    KILL = "kill"  # SIGKILL to the script
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, order=True)
+class Fault:
+    at_s: float
+    kind: Kind
+    host: str
+    hold_s: float = 0.0
+    factor: float = 1.0
+
+    @property
+    def end_s(self) -> float:
+        return self.at_s + self.hold_s
+
+    def __str__(self) -> str:
+        return {
+            Kind.OUTAGE: f"the line of {self.host} is down for {self.hold_s:.0f} s",
+            Kind.RATE: f"the line of {self.host} gets {self.factor:g} times its first rate",
+            Kind.ADDRESS: f"{self.host} gets another address",
+            Kind.KILL: f"the script of {self.host} is killed",
+        }[self.kind]
+
+
+_KINDS = (  # with the possible hosts, and the number in `_FULL_S`
+    (Kind.OUTAGE, SITES, 6),
+    (Kind.OUTAGE, (COORDINATOR,), 2),
+    (Kind.RATE, SITES, 4),
+    (Kind.ADDRESS, BEHIND_NAT, 2),
+    (Kind.KILL, SITES, 3),
+)
+
+
+def draw(seed: int, within_s: float, density: float = 1.0) -> list[Fault]:
+    """Returns faults that are over after `within_s`, in their order, and one of each kind at least.
+
+    Faults of different hosts may overlap. An outage takes a quarter of the time at most. `density`
+    multiplies the number of faults other than kills, of which a launcher accepts only three.
+    """
+    rng = random.Random(seed)
+    longest_s = max(SHORTEST_S, min(LONGEST_S, within_s / 4))
+    faults: list[Fault] = []
+    for kind, hosts, usual in _KINDS:
+        count = max(1, round(usual * within_s / _FULL_S * (1 if kind is Kind.KILL else density)))
+        turns = rng.sample(hosts, len(hosts))
+        for number in range(count):
+            # Each outage has its own part of the range, so every seed has short and long ones.
+            part = (number + rng.random()) / count
+            hold_s = SHORTEST_S + (longest_s - SHORTEST_S) * part ** (1 + (count > 1))
+            hold_s = round(hold_s, 1) if kind is Kind.OUTAGE else 0.0
+            fault = Fault(
+                at_s=round(rng.uniform(0, within_s - hold_s), 1),
+                kind=kind,
+                host=turns[number % len(turns)],
+                hold_s=hold_s,
+                factor=round(2 ** rng.uniform(-1.5, 1.5), 2) if kind is Kind.RATE else 1.0,
+            )
+            faults.append(fault)
+    return sorted(faults)

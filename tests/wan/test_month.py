@@ -1,0 +1,98 @@
+"""`make month`: its faults, its account of the time, its network, and a run of two minutes."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from month_network import INSIDE_PORT, OUTSIDE_PORT, Network, why_not
+from month_plan import BEHIND_NAT, COORDINATOR, SITES, Fault, Kind, draw
+from month_time import Step, Use, account, share
+from wan_profile import load
+
+needs_lab = pytest.mark.skipif(why_not() is not None, reason=f"the month {why_not()}")
+
+
+@pytest.mark.parametrize("within_s", [77, 995])
+def test_every_seed_draws_every_kind_of_fault_and_ends_them_in_time(within_s):
+    for seed in range(50):
+        faults = draw(seed, within_s)
+        assert faults == draw(seed, within_s) != draw(seed + 1, within_s)
+        assert {one.kind for one in faults} == set(Kind)
+        outages = [one for one in faults if one.kind is Kind.OUTAGE]
+        assert {one.host == COORDINATOR for one in outages} == {True, False}
+        assert all(2 <= one.hold_s <= 90 for one in outages)
+        assert all(0 <= one.at_s <= one.end_s <= within_s + 0.1 for one in faults)
+        assert all(one.host in BEHIND_NAT for one in faults if one.kind is Kind.ADDRESS)
+        if within_s > 900:
+            assert min(one.hold_s for one in outages) < 5 < 60 < max(one.hold_s for one in outages)
+            assert {one.host for one in outages} == {COORDINATOR, *SITES}
+
+
+def test_only_kept_steps_count_and_only_a_sites_own_outage_is_excused():
+    def steps(*spans):
+        return [Step(began_s=a, ended_s=b, is_kept=kept) for a, b, kept in spans]
+
+    taken = {
+        "a": steps((0, 8, True), (8, 12, False), (34, 60, True), (70, 100, True)),
+        "b": steps((0, 10, True), (15, 60, True), (65, 80, True), (90, 99, True)),
+    }
+    faults = [
+        Fault(at_s=10, kind=Kind.OUTAGE, host="a", hold_s=20),
+        Fault(at_s=40, kind=Kind.RATE, host="b", factor=2),
+        Fault(at_s=60, kind=Kind.OUTAGE, host=COORDINATOR, hold_s=5),
+        Fault(at_s=80, kind=Kind.KILL, host="b"),
+    ]
+    seconds = account(taken, faults, 100)
+    assert seconds["a"] == {
+        Use.TRAINING: 64,
+        Use.DROPPED: 2,
+        Use.DOWN: 20,
+        Use.RETURN: 4,
+        Use.COORDINATOR: 5,
+        Use.EXCHANGE: 5,
+    }
+    assert seconds["b"] == {
+        Use.TRAINING: 79,
+        Use.OTHERS: 5,
+        Use.COORDINATOR: 5,
+        Use.RESTART: 10,
+        Use.EXCHANGE: 1,
+    }
+    assert (share(seconds["a"]), share(seconds["b"])) == (0.8, 0.79)
+
+
+SERVE = """
+import socket, sys
+server = socket.create_server(("", int(sys.argv[1])))
+print(flush=True)
+while True:
+    caller, (address, _) = server.accept()
+    caller.sendall(address.encode())
+"""
+CALL = """
+import socket, sys
+print(socket.create_connection((sys.argv[1], int(sys.argv[2])), 1.5).recv(99).decode())
+"""
+
+
+@needs_lab
+@pytest.mark.wan
+def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
+    with Network.start(load("month").with_everywhere(loss=0), seed=1) as network:
+
+        def start(site, *words):
+            command = [sys.executable, "-c", *map(str, words)]
+            pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+            return network.lab.spawn(network.machine(site), command, os.environ, **pipes)
+
+        def seen_as(site, other, port):
+            return start(site, CALL, network.address(other), port).communicate()[0].strip()
+
+        for site in ("public", "one-port", "nat-a"):
+            assert start(site, SERVE, INSIDE_PORT).stdout.readline()
+        assert seen_as("nat-a", "one-port", OUTSIDE_PORT) == "10.77.0.4"
+        assert seen_as("public", "one-port", INSIDE_PORT) == ""
+        assert seen_as("public", "nat-a", INSIDE_PORT) == ""
+        network.change_address("nat-a")
+        assert seen_as("nat-a", "public", INSIDE_PORT) == "10.77.1.4"
