@@ -225,6 +225,13 @@ void define_engine(py::module_& module) {
            py::arg("compress") = "auto")
       .def_property_readonly("port", [](PyEngine& self) { return self.engine().port(); })
       .def_property_readonly("event_fd", [](PyEngine& self) { return self.engine().event_fd(); })
+      .def(
+          "replace_tls",
+          [](PyEngine& self, const std::string& certificate, const std::string& key,
+             const std::string& authorities) {
+            take_or_throw(self.engine().replace_tls({certificate, key, authorities}));
+          },
+          py::kw_only(), py::arg("certificate"), py::arg("key"), py::arg("authorities"))
       .def("take_events", &PyEngine::take_events)
       .def("stats",
            [](PyEngine& self) {

@@ -222,6 +222,8 @@ class Engine:
     @property
     def event_fd(self) -> int:
         """A file descriptor that is readable while events are pending."""
+    def replace_tls(self, *, certificate: str, key: str, authorities: str) -> None:
+        """Gives all later connections this identity (PEM text). Open connections stay."""
     def expect(self, peer: bytes, endpoints: _Endpoints = ..., *, names: _Names = ...) -> None:
         """Accepts a link from `peer`, and redials it at `endpoints`. With TLS its certificate must
         carry one of `names`, if any are given."""

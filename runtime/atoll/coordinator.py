@@ -72,16 +72,21 @@ def serve(
 
 def trust_options(tls: Path | None, authority: Path | None) -> dict[str, Any]:
     """Loads `identity`, `authority` and `remembered` for `ServerOptions`. Raises ConfigError."""
+    from atoll.control.renewing import renew_here
     from atoll.trust.authority import Authority
     from atoll.trust.authority_record import AuthorityRecord
     from atoll.trust.identity import Identity
 
     if authority is not None and tls is None:
         raise ConfigError("--authority needs --tls, because certificates are signed only over TLS")
+    identity = None if tls is None else Identity.in_folder(tls)
+    if authority is None or identity is None:
+        return {"identity": identity, "authority": None, "remembered": None}
+    signer = Authority.load(authority)
     return {
-        "identity": None if tls is None else Identity.in_folder(tls),
-        "authority": None if authority is None else Authority.load(authority),
-        "remembered": None if authority is None else AuthorityRecord(authority),
+        "identity": renew_here(identity, signer),  # It may have expired while no coordinator ran.
+        "authority": signer,
+        "remembered": AuthorityRecord(authority),
     }
 
 

@@ -99,7 +99,7 @@ TEST_F(Tls, BothSidesRenewTheirKeysWhileDataFlows) {
 class OpenSslPeer {
  public:
   OpenSslPeer(const TlsContext& context, Side our_side, const char* suite)
-      : ssl(SSL_new(context.get())) {
+      : ssl(context.new_connection()) {
     int sockets[2];
     EXPECT_EQ(::socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, sockets), 0);
     ours = std::move(TlsStream::create(context, Fd(sockets[0]), our_side, 3).value());
@@ -293,6 +293,44 @@ TEST_F(Tls, InvalidDialersAreRefusedAndBothSidesReportWhy) {
     EXPECT_EQ(stats.rejected_bad_hello, 0u);
     EXPECT_FALSE(stats.links.at(0).up);
   }
+}
+
+TEST_F(Tls, NewLinksUseAReplacedIdentityAndOldLinksStay) {
+  const Identity newcomer("newcomer", {.issuer = &other_job});
+  Island renewing(valid_options(1));
+  Island old(valid_options(2));
+  old.connect_to(renewing);
+  install_pair(renewing, old);
+
+  TlsOptions mismatched = tls_of(newcomer, other_job);
+  mismatched.key = member.key();
+  EXPECT_FALSE(renewing.engine->replace_tls(mismatched).ok());
+  Island still_trusted(valid_options(3));
+  still_trusted.connect_to(renewing);
+
+  ASSERT_TRUE(renewing.engine->replace_tls(tls_of(newcomer, other_job)).ok());
+  Island dials(options_with(4, tls_of(newcomer, other_job)));
+  Island is_dialled(options_with(5, tls_of(newcomer, other_job)));
+  dials.connect_to(renewing);
+  renewing.connect_to(is_dialled);
+
+  std::vector<float> x{1}, y{2}, sum_x(1), sum_y(1);
+  const OpId first = renewing.all_reduce(x, sum_x);
+  EXPECT_EQ(old.code(old.all_reduce(y, sum_y)), Code::ok);
+  EXPECT_EQ(renewing.code(first), Code::ok);
+  EXPECT_FALSE(Island(6).engine->replace_tls(tls_of(member, job)).ok());
+}
+
+TEST_F(Tls, AnExpiryIsNamedAlthoughAnotherAddressFailsLater) {
+  const Identity expired("expired", {.issuer = &job, .from_s = -7'200, .until_s = -3'600});
+  Island listener(options_with(1, tls_of(expired, job)));
+  Island dialer(valid_options(2));
+  Island plain(3);
+  listener.engine->expect(dialer.id);
+  dialer.engine->dial(listener.id, Endpoints{{"127.0.0.1", listener.engine->port()},
+                                             {"127.0.0.1", plain.engine->port()}});
+  EXPECT_TRUE(mentions(dialer.await_down(listener.id).message, "certificate has expired"));
+  EXPECT_TRUE(mentions(listener.await<Refused>().message, "of this process has expired"));
 }
 
 TEST_F(Tls, NoCertificateIsRefused) {

@@ -66,6 +66,7 @@ class Engine::Impl {
   OpTable ops;
   EventQueue events;
   std::unique_ptr<Reactor> reactor;  // runs on `thread`; other threads may use it after the join
+  TlsContext* tls = nullptr;         // owned by the reactor
   std::thread thread;
   std::mutex close_mutex;
 };
@@ -99,6 +100,7 @@ Result<std::unique_ptr<Engine>> Engine::create(const EngineOptions& options) {
   const std::uint16_t port = local_port(listener.value().get());
   auto impl = std::make_unique<Impl>(options.self, port, std::move(bell.value()),
                                      std::move(events.value()));
+  impl->tls = tls.get();
   auto reactor = Reactor::create(options, std::move(tls), std::move(listener.value()),
                                  impl->mailbox, impl->ops, impl->events);
   if (!reactor) {
@@ -111,6 +113,13 @@ Result<std::unique_ptr<Engine>> Engine::create(const EngineOptions& options) {
 
 std::uint16_t Engine::port() const {
   return impl_->port;
+}
+
+Status Engine::replace_tls(const TlsOptions& tls) {
+  if (impl_->tls == nullptr) {
+    return invalid("an engine that was made without TLS cannot take up a certificate");
+  }
+  return impl_->tls->replace(tls);
 }
 
 void Engine::expect(const PeerId& peer, const Endpoints& endpoints, const Names& names) {

@@ -161,6 +161,10 @@ class Engine {
 
   [[nodiscard]] std::uint16_t port() const;
 
+  // Gives all later connections this identity, also those that repair a link. Open connections
+  // stay. Fails with `invalid` if the identity is unusable or the engine was made without one.
+  Status replace_tls(const TlsOptions& tls);
+
   // Accepts links from this peer; unknown peers are refused. `endpoints`, if known, let this side
   // redial when the link loses all its connections. With TLS, the single URI in the peer's
   // certificate must be one of `names`; without names, any certificate from a trusted authority is

@@ -649,7 +649,10 @@ void Dialer::close_attempt(Attempt& attempt) {
 
 void Dialer::fail(Attempt& attempt, const std::string& reason, int error, Nanos now) {
   Task& task = attempt.task;
-  task.last_error = reason;
+  // An expiry must not be hidden by a silent second address, or by an attempt cut short.
+  if (task.last_error.find("expired") == std::string::npos) {
+    task.last_error = reason;
+  }
   task.all_refused = task.all_refused && error == ECONNREFUSED;
   task.next_attempt_at = now;
   close_attempt(attempt);

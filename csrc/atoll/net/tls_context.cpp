@@ -163,6 +163,22 @@ Result<std::unique_ptr<TlsContext>> TlsContext::create(const TlsOptions& options
   return result;
 }
 
+Status TlsContext::replace(const TlsOptions& options) {
+  auto next = create(options);
+  if (!next) {
+    return next.error();
+  }
+  // OpenSSL counts references, so the former context lives as long as its connections.
+  const std::lock_guard lock(mutex_);
+  std::swap(context_, next.value()->context_);
+  return Unit{};
+}
+
+ssl_st* TlsContext::new_connection() const {
+  const std::lock_guard lock(mutex_);
+  return SSL_new(context_);
+}
+
 std::string quote_certificate_name(const std::string& certificate_name) {
   if (certificate_name.empty()) {
     return "nobody";

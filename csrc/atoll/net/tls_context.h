@@ -5,10 +5,11 @@
 // clientAuth. Allowed names depend on the peer, so the link handshake checks them
 // (Stream::certificate_name()).
 //
-// Any thread may create a context; the reactor thread uses it.
+// Any thread may call any method.
 #pragma once
 
 #include <memory>
+#include <mutex>
 #include <string>
 
 #include "atoll/base/result.h"
@@ -16,6 +17,7 @@
 #include "atoll/net/stream.h"
 
 struct ssl_ctx_st;  // OpenSSL's SSL_CTX
+struct ssl_st;      // OpenSSL's SSL
 
 namespace atoll_core {
 
@@ -38,10 +40,15 @@ class TlsContext {
   TlsContext(const TlsContext&) = delete;
   TlsContext& operator=(const TlsContext&) = delete;
 
-  [[nodiscard]] ssl_ctx_st* get() const { return context_; }
+  // Gives later connections another identity. Fails as create() does, and then changes nothing.
+  Status replace(const TlsOptions& options);
+
+  // Returns a connection's state, which the caller frees, or null if OpenSSL has no memory.
+  [[nodiscard]] ssl_st* new_connection() const;
 
  private:
   explicit TlsContext(ssl_ctx_st* context) : context_(context) {}
+  mutable std::mutex mutex_;  // guards context_
   ssl_ctx_st* context_;
 };
 

@@ -76,7 +76,7 @@ TlsStream::~TlsStream() {
 Result<std::unique_ptr<Stream>> TlsStream::create(const TlsContext& tls, Fd socket, Side side,
                                                   std::uint64_t records_per_key) {
   ERR_clear_error();
-  SSL* ssl = SSL_new(tls.get());
+  SSL* ssl = tls.new_connection();
   BIO* bio = ssl == nullptr ? nullptr : BIO_new(TlsBuffers::method());
   if (bio == nullptr) {
     SSL_free(ssl);
@@ -85,6 +85,7 @@ Result<std::unique_ptr<Stream>> TlsStream::create(const TlsContext& tls, Fd sock
   std::unique_ptr<TlsStream> stream(new TlsStream(ssl, std::move(socket), records_per_key));
   BIO_set_data(bio, stream.get());
   BIO_set_init(bio, 1);
+  stream->began_expired_ = X509_cmp_current_time(X509_get0_notAfter(SSL_get_certificate(ssl))) < 0;
   SSL_set_app_data(ssl, stream.get());
   SSL_set_bio(ssl, bio, bio);  // `ssl` takes ownership
   side == Side::dialling ? SSL_set_connect_state(ssl) : SSL_set_accept_state(ssl);
@@ -113,7 +114,12 @@ int TlsStream::translate_error(int outcome) {
 
 std::string TlsStream::explain(int error) const {
   const bool from_tls = error == EPROTO || error == ECONNRESET;
-  return from_tls && !error_message_.empty() ? error_message_ : strerror(error);
+  std::string text = from_tls && !error_message_.empty() ? error_message_ : strerror(error);
+  // The other side's alert is lost if a reset overtakes it.
+  if (began_expired_) {
+    text += "; the certificate of this process has expired";
+  }
+  return text;
 }
 
 // Reads from the socket once no whole record is left. It reads little more than `wanted`, because

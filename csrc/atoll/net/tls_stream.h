@@ -72,6 +72,7 @@ class TlsStream final : public Stream {
   TlsRecords sending_;
   TlsRecords receiving_;
   bool established_ = false;
+  bool began_expired_ = false;  // this side's certificate had expired before the handshake
   bool owes_update_ = false;      // the peer has asked for a new sending key
   unsigned idle_records_ = 0;     // received in a row without data
   std::optional<int> end_;        // EPROTO, or 0 after the peer's orderly close

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.trust.exposure import is_loopback
-from atoll.trust.identity import Identity, load_into
+from atoll.trust.identity import Identity, NewestContext, load_into
 from atoll.trust.names import Role, holder_of
 from atoll_launcher.islands import nodes as msg
 from atoll_launcher.islands.exits import Exit
@@ -74,9 +74,7 @@ class FirstNode:
     async def open(self) -> None:
         """Starts listening. Raises OSError if the port is unavailable."""
         host = "127.0.0.1" if is_loopback(self._plan.address) else None
-        tls = (
-            None if self._plan.identity is None else _tls_context(self._plan.identity, server=True)
-        )
+        tls = None if self._plan.identity is None else _server_context(self._plan.identity)
         self._server = await asyncio.start_server(
             self._serve, host, self._plan.port, limit=MAX_MESSAGE_BYTES, ssl=tls
         )
@@ -140,7 +138,7 @@ class FirstNode:
         plan = self._plan
         if plan.identity is not None:
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            if _island_of(certificate) != _own_island(plan.identity):
+            if _island_of(certificate) != plan.identity.holder.uri:
                 return (
                     "its certificate names a different island than node 0's; get one for the "
                     "same name"
@@ -232,9 +230,9 @@ class OtherNode:
 
     async def _dial(self) -> None:
         plan = self._plan
-        tls = None if plan.identity is None else _tls_context(plan.identity, server=False)
-        name = None if tls is None else Role.ISLAND.dns_name
+        name = None if plan.identity is None else Role.ISLAND.dns_name
         while not self._is_dismissed:
+            tls = plan.identity and _tls_context(plan.identity.newest(), server=False)
             with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
                 reader, writer = await asyncio.open_connection(
                     plan.address, plan.port, limit=MAX_MESSAGE_BYTES, ssl=tls, server_hostname=name
@@ -352,10 +350,16 @@ def _tls_context(identity: Identity, *, server: bool) -> ssl.SSLContext:
     return context
 
 
-def _own_island(identity: Identity) -> str:
-    from cryptography import x509
+def _server_context(identity: Identity) -> ssl.SSLContext:
+    """Returns a context that hands each connection over to the newest certificate."""
+    newest = NewestContext(identity, lambda one: _tls_context(one, server=True))
 
-    return holder_of(x509.load_pem_x509_certificate(identity.certificate)).uri
+    def hand_over(connection: Any, _name: str | None, _context: Any) -> None:
+        connection.context = newest.get()
+
+    context = _tls_context(identity, server=True)
+    context.sni_callback = hand_over
+    return context
 
 
 def _island_of(certificate: bytes) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -45,17 +46,7 @@ def access_of(settings: AllSettings, *, hosts: bool, token: str | None) -> Acces
         return _enrolled_access(identity, folder)
     authority = settings.run.value.authority
     if hosts and authority is not None:
-        folder = authority / LOCAL
-        if not (folder / CERT_FILE).exists():
-            from atoll_launcher.trust.certs import issue_island
-
-            issue_island(authority, LOCAL, folder, days=30)
-        Identity.in_folder(folder).checked(datetime.now(UTC))
-        return Access(
-            identity=Identity.in_folder(authority / Role.COORDINATOR.value),
-            folder=authority / Role.COORDINATOR.value,
-            variables={"ATOLL_TLS_DIR": str(folder.resolve())},
-        )
+        return _hosting_access(authority)
     configured = identity_of(settings.session.value)
     if configured is None:
         return Access()
@@ -64,6 +55,30 @@ def access_of(settings: AllSettings, *, hosts: bool, token: str | None) -> Acces
         identity=configured,
         folder=settings.session.value.tls_dir,
         name=holder.name if holder.role is Role.ISLAND else "",
+    )
+
+
+def _hosting_access(folder: Path) -> Access:
+    """Returns the credentials in an authority's folder, renewed if no job has kept them fresh."""
+    from atoll.control.renewing import renew_here
+    from atoll.trust.authority import Authority
+    from atoll.trust.authority_record import AuthorityRecord
+    from atoll.trust.signing import first_issued_s
+    from atoll_launcher.trust.certs import issue_island
+
+    local, own = folder / LOCAL, folder / Role.COORDINATOR.value
+    if not (local / CERT_FILE).exists():
+        issue_island(folder, LOCAL, local, days=30)
+    authority, islands = Authority.load(folder), Identity.in_folder(local)
+    with contextlib.suppress(ValueError):  # `checked` says what is wrong with it.
+        revoked_s = AuthorityRecord(folder).revoked.get(islands.holder.name, 0.0)
+        if first_issued_s(islands.parsed) > revoked_s:
+            islands = renew_here(islands, authority)
+    islands.checked(datetime.now(UTC))
+    return Access(
+        identity=renew_here(Identity.in_folder(own), authority),
+        folder=own,
+        variables={"ATOLL_TLS_DIR": str(local.resolve())},
     )
 
 

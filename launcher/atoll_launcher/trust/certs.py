@@ -8,6 +8,7 @@ An authority's folder contains:
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import secrets
@@ -18,7 +19,9 @@ from atoll.config import parse_addresses
 from atoll.errors import ConfigError, MisuseError
 from atoll.trust.authority import Authority, fingerprint, new_request, write_new
 from atoll.trust.identity import CA_FILE, CERT_FILE, KEY_FILE, Identity
+from atoll.trust.identity_files import replace_file
 from atoll.trust.names import Holder, Role, check_name
+from atoll.trust.renewal import with_extended
 from atoll.trust.tokens import Token, check_life, encode, proof_key
 from atoll_launcher.planning.units import parse_duration
 
@@ -52,6 +55,43 @@ def make_authority(job: str, folder: Path, *, days: float) -> list[str]:
         f"atoll coordinator --tls {folder}/coordinator --authority {folder} ...",
         f"  {folder}/operator     atoll status --tls {folder}/operator HOST:PORT",
         f"next: atoll token --dir {folder} --enroll HOST:PORT   for each island that is to join",
+    ]
+
+
+def extend_authority(folder: Path, *, days: float) -> list[str]:
+    """Makes the authority last for `days` from now, with the key that it has, and with it the
+    coordinator's and the operator's certificates in its folder.
+
+    Returns the lines to print. Raises ConfigError.
+    """
+    now, former = datetime.now(UTC), Authority.load(folder)
+    authority = Authority.create(job=former.job, days=days, now=now, key=former.key)
+    end = max(one.certificate.not_valid_after_utc for one in (former, authority))
+    if end == former.certificate.not_valid_after_utc:
+        authority = former
+    try:
+        replace_file(folder / CA_FILE, authority.pem, like=folder / CA_FILE)
+        for role in (Role.COORDINATOR, Role.OPERATOR):
+            if not (folder / role.value / CERT_FILE).exists():
+                continue
+            old = Identity.in_folder(folder / role.value)
+            key, request = new_request(role.value)
+            holder = Holder(job=authority.job, role=role, name=role.value)
+            new = Identity(
+                certificate=authority.issue(request, holder, days=days, now=now),
+                key=key,
+                authorities=with_extended(old.authorities, authority.pem),
+            )
+            assert old.files is not None
+            old.files.store(new, after=old)
+    except OSError as error:
+        raise ConfigError(f"{error.filename or folder}: {error.strerror}") from None
+    except ValueError as error:
+        raise ConfigError(f"{folder}: an identity's {CA_FILE} is damaged: {error}") from None
+    return [
+        f"authority of job '{authority.job}' in {folder}, valid until {end:%F %T} UTC",
+        f"a coordinator with --authority {folder} takes it up, and hands it on with each renewal",
+        f"for a coordinator elsewhere, copy {CA_FILE} and the folder 'coordinator' over its own",
     ]
 
 
@@ -103,6 +143,9 @@ def show(place: Path, *, as_json: bool) -> list[str]:
         path = place / "ca.pem"
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        if path != place and path.name == CERT_FILE:
+            with contextlib.suppress(ConfigError):  # A read-only folder's renewal lies elsewhere.
+                certificate = Identity.in_folder(place).parsed
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
     except ValueError as error:

@@ -75,6 +75,16 @@ def certs_init(job: str, folder: Path, days: float) -> int:
     return _print_lines(make_authority(job, folder, days=days))
 
 
+@certs.command("extend")
+@click.option("--days", type=float, default=365.0, show_default=True, help="How long from now.")
+@_AUTHORITY
+def certs_extend(folder: Path, days: float) -> int:
+    """Make the authority last longer. Its certificates stay valid, and a job goes on."""
+    from atoll_launcher.trust.certs import extend_authority
+
+    return _print_lines(extend_authority(folder, days=days))
+
+
 @certs.command("issue")
 @click.argument("island", metavar="ISLAND")
 @click.option("--out", type=Path, help="Folder of the identity.  [default: DIR/ISLAND]")

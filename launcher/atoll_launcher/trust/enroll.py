@@ -28,6 +28,8 @@ from atoll.trust.identity import (
 )
 from atoll.trust.names import Role, holder_of
 from atoll.trust.refusals import explain_refusal
+from atoll.trust.renewal import is_overdue
+from atoll.trust.signing import issued_s
 from atoll.trust.tokens import Token, TokenRefused, read
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError
@@ -61,7 +63,7 @@ def enroll(text: str, *, island: str, folder: Path | None) -> tuple[Identity, Pa
     identity = Identity(certificate=certificate, key=key, authorities=authority)
     identity.checked(datetime.now(UTC))
     save_identity(tls_dir, identity, replace=existing is not None)
-    return identity, tls_dir
+    return Identity.in_folder(tls_dir), tls_dir
 
 
 def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool:
@@ -78,6 +80,8 @@ def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool
         return False
     if is_expired or is_named:
         return is_expired
+    if is_overdue(cert, now.timestamp()):
+        return token.made_s > issued_s(cert)  # An older token has been used.
     return any(explain_refusal(address, existing, now=now) for address in token.enroll.split(","))
 
 

@@ -14,7 +14,8 @@ import grpc
 import grpc.aio
 
 from atoll.config import parse_addresses
-from atoll.control.channel import open_channel
+from atoll.control import renewing
+from atoll.control.channel import Channels, open_channel
 from atoll.membership.route import CoordinatorRoute
 from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
@@ -215,6 +216,8 @@ async def find_leader(
                 route.failed()
             else:
                 if not reply.standby:
+                    # An operator's certificate may be used by short commands alone.
+                    await renewing.renew_if_due(identity, renewing.coordinators([address].copy))
                     return address, reply
                 text = (
                     f"the last known leader is {reply.leader}"
@@ -291,7 +294,7 @@ class Observer:
         self._route = CoordinatorRoute(parse_addresses(address))
         self._on_event = on_event
         self._on_status = on_status
-        self._channels: dict[str, Any] = {}
+        self._channels = Channels(identity)
         self._reports: dict[bytes, bytes] = {}
         self._last_number = after  # of the last event that was passed on
         self._watched = self._route.current  # the source of the last event
@@ -308,8 +311,11 @@ class Observer:
         """The latest verdict on the job."""
 
     async def run(self) -> None:
-        """Follows the job until cancelled."""
-        await asyncio.gather(self._watch(), self._poll())
+        """Follows the job and keeps the certificate renewed, until cancelled."""
+        signer = renewing.coordinators(lambda: [self._route.current])
+        await asyncio.gather(
+            self._watch(), self._poll(), renewing.keep_renewed(self._identity, signer)
+        )
 
     async def refresh(self) -> pb.StatusReply | None:
         """Fetches and publishes the status now. Returns None if no leader answers."""
@@ -361,16 +367,12 @@ class Observer:
             await self.stub.Stop(pb.StopRequest(message=message), timeout=1.0)
 
     async def close(self) -> None:
-        for channel in self._channels.values():
-            await channel.close(None)
+        await self._channels.close()
 
     @property
     def stub(self) -> Any:
         """The stub of the coordinator that is believed to lead."""
-        address = self._route.current
-        if address not in self._channels:
-            self._channels[address] = open_channel(address, self._identity)
-        return control_pb2_grpc.CoordinatorStub(self._channels[address])
+        return control_pb2_grpc.CoordinatorStub(self._channels.to(self._route.current))
 
     async def _watch(self) -> None:
         while True:
@@ -437,6 +439,7 @@ class Observer:
                 self.verdict = no_coordinator_verdict(self._watched, answered_s, now_s)
                 self._announce(self.verdict, self.verdict.head.level, now_s)
             await asyncio.sleep(POLL_S)
+            await self._channels.close_replaced()
 
     def _on_disconnect(self, error: grpc.aio.AioRpcError) -> None:
         if (

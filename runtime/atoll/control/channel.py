@@ -69,6 +69,39 @@ def open_channel(
     return grpc.aio.secure_channel(address, channel_credentials(identity), channel_options(options))
 
 
+class Channels:
+    """Lasting channels to coordinators. gRPC reconnects with the certificate that a channel was
+    opened with, so a channel without a connection is replaced once there is a newer one."""
+
+    def __init__(self, identity: Identity | None) -> None:
+        self._identity = identity
+        self._open: dict[str, tuple[Identity | None, grpc.aio.Channel]] = {}
+        self._replaced: list[grpc.aio.Channel] = []
+
+    def to(self, address: str) -> grpc.aio.Channel:
+        """Returns the channel for a new call to HOST:PORT."""
+        newest = self._identity and self._identity.newest()
+        if address in self._open:
+            opened_with, channel = self._open[address]
+            if opened_with == newest or channel.get_state() is grpc.ChannelConnectivity.READY:
+                return channel
+            self._replaced.append(channel)
+        channel = open_channel(address, newest)
+        self._open[address] = (newest, channel)
+        return channel
+
+    async def close_replaced(self) -> None:
+        """Closes the replaced channels that can have no calls."""
+        states = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
+        for channel in [one for one in self._replaced if one.get_state() in states]:
+            self._replaced.remove(channel)
+            await channel.close(None)
+
+    async def close(self) -> None:
+        for channel in (*self._replaced, *(channel for _, channel in self._open.values())):
+            await channel.close(None)
+
+
 def unary_handler(method: Callable[..., Any], request_type: Any, reply_type: Any) -> Any:
     """Returns the gRPC handler for a method that takes and returns one protobuf message."""
     return grpc.unary_unary_rpc_method_handler(

@@ -23,6 +23,8 @@ from atoll.control.channel import on_loop_error
 from atoll.control.engine_driver import EngineCommand, EngineDriver
 from atoll.control.forked import close_in_children
 from atoll.control.membership import Membership
+from atoll.control.renewing import coordinators as signer_at
+from atoll.control.renewing import keep_renewed
 from atoll.control.stream import CoordinatorStream
 from atoll.membership.messages import Departure, Endpoint, Heartbeat, PeerId, Report, View
 from atoll.membership.peer import PeerMachine
@@ -312,6 +314,8 @@ class ControlClient:
         if self._closing:
             return
         self._stream.open()
+        signer = signer_at(lambda: parse_addresses(self._coordinator))
+        renewing = asyncio.create_task(keep_renewed(self._identity, signer))
         ticked_s = sampled_s = time.monotonic()
         while not self._finish.is_set():
             self._stream.check()
@@ -324,6 +328,7 @@ class ControlClient:
                 self._on_sample()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._finish.wait(), TICK_S)
+        renewing.cancel()
         await self._stream.close()
         if self._driver is not None and self._loop is not None:
             self._driver.detach(self._loop)

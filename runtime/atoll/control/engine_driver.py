@@ -23,6 +23,7 @@ from atoll.membership.peer_events import (
     Expect,
     FenceEngine,
     InstallEngine,
+    LinkDown,
     PeerEvent,
     Probe,
 )
@@ -97,6 +98,8 @@ class EngineDriver:
                 logger.warning("%s", getattr(native, "message", ""))
                 continue
             event = from_engine(native)
+            if isinstance(event, LinkDown) and "expired" in event.message:
+                logger.warning("%s", event.message)
             if isinstance(event, int) and event in self._probes:
                 self._finish_probe(event)
             elif isinstance(event, int):

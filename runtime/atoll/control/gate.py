@@ -26,10 +26,14 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from atoll.trust.bootstrap import ALPN_AUTHORITY, ALPN_WHY
-from atoll.trust.identity import Identity, load_into
+from atoll.trust.identity import Identity, NewestContext, load_into
 from atoll.trust.names import Holder, Role, holder_of
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 logger = logging.getLogger(__name__)
 
@@ -59,9 +63,7 @@ class Caller:
     """The other end of a connection. `holder` is None if it presented no certificate."""
 
     holder: Holder | None
-    valid_from_s: float = 0.0
-    """Start of the certificate's validity. Both times are Unix time."""
-    valid_until_s: float = 0.0
+    certificate: x509.Certificate | None = None
     address: str = ""
     """The caller's address, without a port."""
 
@@ -84,6 +86,7 @@ class Gate:
         strangers: bool,
         is_revoked: Callable[[Caller], bool],
         on_refused: Callable[[str], None] = lambda reason: None,
+        on_admitted: Callable[[Caller], None] = lambda caller: None,
     ) -> None:
         """Prepares the gate. Raises ConfigError if the identity is unusable.
 
@@ -92,6 +95,7 @@ class Gate:
         self._job = job
         self._is_revoked = is_revoked
         self._on_refused = on_refused
+        self._on_admitted = on_admitted
         self.refused: Counter[str] = Counter()
         self._real_folder = tempfile.mkdtemp(prefix="atoll-gate-")
         # A socket's path has at most 107 bytes, and gRPC escapes spaces in it. The path through
@@ -99,8 +103,8 @@ class Gate:
         descriptor = os.open(self._real_folder, os.O_RDONLY | os.O_DIRECTORY)
         self._folder = Path(f"/proc/self/fd/{descriptor}")
         weakref.finalize(self, os.close, descriptor)
-        self._authorities = identity.authorities
-        self._context = _context(identity, strangers=strangers)
+        self._identity = identity
+        self._context = NewestContext(identity, lambda one: _context(one, strangers=strangers))
         self._numbers = itertools.count(1)
         self._callers: dict[str, Caller] = {}
         self._tasks: dict[asyncio.Task[None], Caller | None] = {}
@@ -187,7 +191,7 @@ class Gate:
         try:
             _require_tls(await _peek(accepted))
             with accepted.dup() as alert_socket:
-                reader, writer = await _handshake(accepted, self._context, alert_socket)
+                reader, writer = await _handshake(accepted, self._context.get(), alert_socket)
         except _Refused as refused:
             if refused.reason == "plaintext":
                 _send_farewell(accepted, PLAIN_ANSWER)
@@ -205,7 +209,7 @@ class Gate:
         try:
             purpose = writer.get_extra_info("ssl_object").selected_alpn_protocol()
             if purpose == ALPN_AUTHORITY:
-                writer.write(self._authorities)
+                writer.write(self._identity.newest().authorities)
                 await _flush(writer)
                 return
             if purpose == ALPN_WHY:
@@ -248,17 +252,12 @@ class Gate:
             holder = holder_of(certificate)
         except ValueError as error:
             raise _Refused("name", str(error)) from None
-        valid_from_s = certificate.not_valid_before_utc.timestamp()
-        caller = Caller(
-            holder=holder,
-            valid_from_s=valid_from_s,
-            valid_until_s=certificate.not_valid_after_utc.timestamp(),
-            address=address,
-        )
+        caller = Caller(holder=holder, certificate=certificate, address=address)
         if holder.job != self._job:
             raise _Refused("job", f"the certificate is of job '{holder.job}', not '{self._job}'")
         if self._is_revoked(caller):
             raise _Refused("revoked", f"the certificate of {holder} was revoked")
+        self._on_admitted(caller)
         return caller
 
     async def _proxy(

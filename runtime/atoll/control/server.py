@@ -92,6 +92,7 @@ class CoordinatorServer:
         self._overview = Overview(
             options.coordinator.job,
             expiries=self._access.expiries,
+            signs=options.authority is not None,
             on_verdict=self.metrics.observe_verdict,
         )
         self.site = coordinator_site(self._overview.board, self.metrics.registry, options.identity)
@@ -144,7 +145,8 @@ class CoordinatorServer:
         self._server = server
         self._address = self._options.advertise or _host_port(host, bound)
         leading = asyncio.create_task(self._leader_loop.run(self._address), name="atoll-lead")
-        self._tasks = [leading, asyncio.create_task(self._observe())]
+        renewing = asyncio.create_task(self._access.certificates.keep_renewed(self._store.leader))
+        self._tasks = [leading, asyncio.create_task(self._observe()), renewing]
         if not self._store.shared:
             first_term = asyncio.create_task(self._leader_loop.first.wait())
             await asyncio.wait([first_term, leading], return_when=asyncio.FIRST_COMPLETED)
@@ -316,6 +318,7 @@ class CoordinatorServer:
     def _refresh_status(self) -> None:
         status = None
         if self._term is not None:
+            self._term.machine.note_expired(self._access.expired())
             status = self._term.machine.status(time.monotonic())
             self._overview.board.links(*self._term.machine.figures())
         self.metrics.observe(status, len(self._streams), self._leader_loop.changes)

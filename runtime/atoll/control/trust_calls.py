@@ -1,4 +1,4 @@
-"""Authorization of the coordinator's calls, and the Enroll and Revoke handlers.
+"""Authorization of the coordinator's calls, and the Enroll, Renew and Revoke handlers.
 
 Thread: the coordinator's loop.
 """
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from atoll.config import nearest
+from atoll.control.certificates import JobCertificates
 from atoll.control.channel import unary_handler
 from atoll.control.gate import Caller, Gate
 from atoll.errors import ConfigError
@@ -24,8 +25,7 @@ from atoll.pb import control_pb2 as pb
 from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.enrollment import Enrollment, EnrollmentRefused, admit, certify, refuse_void
 from atoll.trust.names import Role, holder_of, may_speak_for, speaks_for
-from atoll.trust.signing import CLOCK_SKEW
-from atoll.watching.job_rules import COORDINATOR
+from atoll.trust.signing import RequestRefused, first_issued_s
 
 if TYPE_CHECKING:
     from atoll.control.term import Term
@@ -55,30 +55,32 @@ class AccessControl:
         `leading` returns the current term, or aborts the call on a standby.
         """
         self._job = job
-        self._authority = authority
         self._record = remembered or AuthorityRecord(None)
         self._term = term
         self._term_or_abort = leading
         self._on_refused = on_refused
-        self._expires_s = math.inf
+        self.certificates = JobCertificates(
+            identity, authority, folder=self._record.folder, is_revoked=self._is_revoked
+        )
         self._enrolled: set[str] = set()  # names that tokens were used for
         self.gate: Gate | None = None
         if identity is not None:
-            holder = identity.checked(datetime.now(UTC))
-            self._expires_s = identity.ends_s
+            holder = identity.newest().checked(datetime.now(UTC))
             _require_coordinator(holder.role, holder.job, job)
             self.gate = Gate(
-                identity,
+                identity.newest(),
                 job=job,
                 strangers=authority is not None,
                 is_revoked=self._is_revoked,
                 on_refused=on_refused,
+                on_admitted=self.certificates.saw,
             )
 
     def handlers(self) -> dict[str, Any]:
         """Returns gRPC's handlers by method name."""
         return {
             "Enroll": unary_handler(self.enroll, pb.EnrollRequest, pb.EnrollReply),
+            "Renew": unary_handler(self.renew, pb.RenewRequest, pb.RenewReply),
             "Revoke": unary_handler(self.revoke, pb.RevokeRequest, pb.RevokeReply),
         }
 
@@ -87,16 +89,12 @@ class AccessControl:
         return None if self.gate is None else self.gate.caller(context.peer())
 
     def expiries(self) -> dict[str, float]:
-        """Returns the Unix expiry times of the coordinator's and connected islands'
-        certificates."""
-        if self.gate is None:
-            return {}
-        by_name = {COORDINATOR: self._expires_s}
-        for caller in self.gate.callers:
-            if caller.holder is not None and caller.is_a(Role.ISLAND):
-                name = caller.holder.name
-                by_name[name] = min(caller.valid_until_s, by_name.get(name, math.inf))
-        return by_name
+        """Returns the Unix expiry times of the certificates that will not renew themselves."""
+        return {} if self.gate is None else self.certificates.expiries(self.gate.callers)
+
+    def expired(self) -> tuple[str, ...]:
+        """Returns the connected islands whose certificates have expired."""
+        return () if self.gate is None else self.certificates.expired(self.gate.callers)
 
     def admits(self, der: bytes) -> bool:
         """Returns whether a certificate, already verified by TLS, may view the job over HTTP.
@@ -110,8 +108,7 @@ class AccessControl:
             holder = holder_of(certificate)
         except ValueError:
             holder = None
-        valid_from_s = certificate.not_valid_before_utc.timestamp()
-        caller = Caller(holder=holder, valid_from_s=valid_from_s)
+        caller = Caller(holder=holder, certificate=certificate)
         if holder is not None and holder.job == self._job and not self._is_revoked(caller):
             return True
         self._on_refused("revoked" if holder is not None and holder.job == self._job else "name")
@@ -143,7 +140,7 @@ class AccessControl:
 
     async def enroll(self, request: pb.EnrollRequest, context: Any) -> pb.EnrollReply:
         """Signs a joiner's certificate in exchange for a valid, unused token."""
-        authority = self._authority
+        authority = self.certificates.authority
         if authority is None:
             await context.abort(
                 grpc.StatusCode.FAILED_PRECONDITION,
@@ -182,6 +179,18 @@ class AccessControl:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refused))
             raise AssertionError("abort raises") from None
         return pb.EnrollReply(certificate=certificate, authorities=authority.pem)
+
+    async def renew(self, request: pb.RenewRequest, context: Any) -> pb.RenewReply:
+        """Signs the successor of the certificate with which the caller has connected."""
+        await self.require(context, *Role)
+        await self._term_or_abort(context)  # A standby does not know all revocations.
+        if not request.request:  # The gate has seen the certificate.
+            return pb.RenewReply()
+        try:
+            return self.certificates.sign(self.caller(context), request.request)
+        except RequestRefused as refused:
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refused))
+            raise AssertionError("abort raises") from None
 
     def _refuse_used(self, redeemed_with: str | None, key: str) -> None:
         """Raises EnrollmentRefused if the token was already redeemed with another key."""
@@ -226,10 +235,9 @@ class AccessControl:
         return self._enrolled | {name for island in islands for name in may_speak_for(island)}
 
     def _is_revoked(self, caller: Caller) -> bool:
-        if caller.holder is None:
+        if caller.holder is None or caller.certificate is None:
             return False
-        issued_s = caller.valid_from_s + CLOCK_SKEW.total_seconds()
-        return issued_s <= self._revoked().get(caller.holder.name, 0.0)
+        return first_issued_s(caller.certificate) <= self._revoked().get(caller.holder.name, 0.0)
 
     def _revoked(self) -> dict[str, float]:
         """Returns each name's latest revocation time, from the job's state and the authority's."""

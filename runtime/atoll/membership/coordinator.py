@@ -157,6 +157,10 @@ class CoordinatorMachine:
         use = self._state.trust.used_tokens.get(token)
         return None if use is None else use[1]
 
+    def note_expired(self, names: tuple[str, ...]) -> None:
+        """Records whose certificates have expired. It changes only the wording of departures."""
+        self._state.trust.expired = names
+
     @property
     def revoked(self) -> Mapping[str, float]:
         """Maps a name to the Unix time up to which its certificates and tokens are revoked."""

@@ -67,8 +67,8 @@ def _check_peer_deadlines(state: State) -> None:
             state.lose(
                 peer,
                 Departure.UNREACHABLE,
-                f"no link with all {missing} after {options.join_timeout_s:g} s; "
-                "check its advertised address and firewalls",
+                f"no link with all {missing} after {options.join_timeout_s:g} s"
+                + (state.trust.link_cause or "; check its advertised address and firewalls"),
             )
     state.shortlists.due_s = min(
         (_next_deadline_s(state, peer) for peer in state.peers.values()), default=math.inf
@@ -154,7 +154,8 @@ def _keep_largest_clique(state: State, severed: Collection[tuple[PeerId, PeerId]
             state.relays.remember_broken_path(
                 islands[position].name, islands[unlinked].name, state.now_s
             )
-        state.lose(first, Departure.UNREACHABLE, f"no link between it and {others}")
+        message = f"no link between it and {others}{state.trust.link_cause}"
+        state.lose(first, Departure.UNREACHABLE, message)
     state.links.update(state)
 
 

@@ -109,6 +109,18 @@ class TrustState:
     used_tokens: dict[str, tuple[float, str]] = field(default_factory=dict)
     """Maps a token to its expiry and the key that redeemed it."""
     revoked: dict[str, float] = field(default_factory=dict)
+    expired: tuple[str, ...] = ()
+    """The connected islands whose certificates have expired. Not stored."""
+
+    @property
+    def link_cause(self) -> str:
+        """Why new links fail, as the end of a message, or "" if no expiry explains it."""
+        if not self.expired:
+            return ""
+        return (
+            f"; the certificate of {' and of '.join(self.expired)} has expired: replace its "
+            "files there (atoll certs issue)"
+        )
 
 
 @dataclass(slots=True)

@@ -99,6 +99,11 @@ class CoordinatorStub(object):
                 request_serializer=atoll_dot_pb_dot_control__pb2.EnrollRequest.SerializeToString,
                 response_deserializer=atoll_dot_pb_dot_control__pb2.EnrollReply.FromString,
                 _registered_method=True)
+        self.Renew = channel.unary_unary(
+                '/atoll.pb.Coordinator/Renew',
+                request_serializer=atoll_dot_pb_dot_control__pb2.RenewRequest.SerializeToString,
+                response_deserializer=atoll_dot_pb_dot_control__pb2.RenewReply.FromString,
+                _registered_method=True)
         self.Revoke = channel.unary_unary(
                 '/atoll.pb.Coordinator/Revoke',
                 request_serializer=atoll_dot_pb_dot_control__pb2.RevokeRequest.SerializeToString,
@@ -200,6 +205,13 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Renew(self, request, context):
+        """Signs the successor of the caller's certificate.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Revoke(self, request, context):
         """Revokes an island's certificates and expels it. For operators.
         """
@@ -274,6 +286,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Enroll,
                     request_deserializer=atoll_dot_pb_dot_control__pb2.EnrollRequest.FromString,
                     response_serializer=atoll_dot_pb_dot_control__pb2.EnrollReply.SerializeToString,
+            ),
+            'Renew': grpc.unary_unary_rpc_method_handler(
+                    servicer.Renew,
+                    request_deserializer=atoll_dot_pb_dot_control__pb2.RenewRequest.FromString,
+                    response_serializer=atoll_dot_pb_dot_control__pb2.RenewReply.SerializeToString,
             ),
             'Revoke': grpc.unary_unary_rpc_method_handler(
                     servicer.Revoke,
@@ -632,6 +649,33 @@ class Coordinator(object):
             '/atoll.pb.Coordinator/Enroll',
             atoll_dot_pb_dot_control__pb2.EnrollRequest.SerializeToString,
             atoll_dot_pb_dot_control__pb2.EnrollReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Renew(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/atoll.pb.Coordinator/Renew',
+            atoll_dot_pb_dot_control__pb2.RenewRequest.SerializeToString,
+            atoll_dot_pb_dot_control__pb2.RenewReply.FromString,
             options,
             channel_credentials,
             insecure,

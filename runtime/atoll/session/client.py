@@ -84,11 +84,14 @@ def default_link_threads(env: Mapping[str, str], processors: int | None = None) 
 def make_engine(
     settings: SessionSettings, identity: Identity | None, *, peer: PeerId, secret: bytes
 ) -> _core.Engine:
-    """Creates the native engine and starts listening. Raises CannotJoin if it cannot listen."""
+    """Creates the native engine and starts listening. Raises CannotJoin if it cannot listen.
+
+    The engine's new connections always use the newest certificate in the identity's files.
+    """
     from atoll import _core
 
     try:
-        return _core.Engine(
+        engine = _core.Engine(
             peer=peer,
             secret=secret,
             bind_host=settings.bind_host,
@@ -110,6 +113,22 @@ def make_engine(
         )
     except _core.CoreError as error:
         raise errors.CannotJoin(f"cannot listen: {error}") from None
+    follow_renewals(engine, identity)
+    return engine
+
+
+def follow_renewals(engine: _core.Engine, identity: Identity | None) -> None:
+    """Makes an engine take up each change of its identity's files, for as long as it exists."""
+    if identity is not None and identity.files is not None:
+        identity.files.follow(engine, _take_up)
+
+
+def _take_up(engine: _core.Engine, identity: Identity) -> None:
+    engine.replace_tls(
+        certificate=identity.certificate.decode(errors="replace"),
+        key=identity.key.decode(errors="replace"),
+        authorities=identity.authorities.decode(errors="replace"),
+    )
 
 
 def trusted_identity(settings: SessionSettings) -> Identity | None:

@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from atoll.errors import ConfigError
 from atoll.trust.names import SCHEME, Holder, check_name
-from atoll.trust.signing import CLOCK_SKEW, RequestRefused
+from atoll.trust.signing import CLOCK_SKEW, LINE_PREFIX, RequestRefused
 
 CA_CERTIFICATE, CA_KEY = "ca.pem", "ca.key"
 
@@ -42,12 +42,17 @@ class Authority:
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
-    def create(cls, *, job: str, days: float, now: datetime) -> Authority:
-        """Creates an authority for one job, valid for `days`. Raises ConfigError."""
+    def create(
+        cls, *, job: str, days: float, now: datetime, key: ec.EllipticCurvePrivateKey | None = None
+    ) -> Authority:
+        """Creates an authority for one job, valid for `days`. Raises ConfigError.
+
+        With the `key` of the job's authority it extends that: each accepts what the other signs.
+        """
         check_name("job", job)
         if not 0 < days <= 3650:
             raise ConfigError(f"--days {days:g}: expected more than 0 and at most 3650")
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = key or ec.generate_private_key(ec.SECP256R1())
         name = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, "atoll"),
@@ -125,11 +130,19 @@ class Authority:
         """The job that this authority belongs to. Raises ConfigError if it names none."""
         return job_of(self.certificate)
 
-    def issue(self, request: bytes, holder: Holder, *, days: float, now: datetime) -> bytes:
+    def issue(
+        self,
+        request: bytes,
+        holder: Holder,
+        *,
+        days: float,
+        now: datetime,
+        first_issued_s: float | None = None,
+    ) -> bytes:
         """Returns a certificate for `holder` with the key of a signing request, both as PEM.
 
         Everything else in the request is ignored. The certificate expires no later than the
-        authority. Raises RequestRefused.
+        authority. `first_issued_s` marks it as a renewal (`renewal`). Raises RequestRefused.
         """
         if len(request) > MAX_REQUEST_BYTES:
             raise RequestRefused(f"a signing request of {len(request)} bytes is too long")
@@ -145,12 +158,14 @@ class Authority:
             raise RequestRefused("the key must be ECDSA on P-256")
         expiry = min(now + timedelta(days=days), self.certificate.not_valid_after_utc)
         if expiry <= now:
-            raise RequestRefused("the job's authority has expired; make a new one")
+            raise RequestRefused("the job's authority has expired; extend it: atoll certs extend")
+        subject = [x509.NameAttribute(NameOID.COMMON_NAME, _common_name(holder.name))]
+        if first_issued_s is not None:
+            line = f"{LINE_PREFIX}{first_issued_s:.0f}"
+            subject.append(x509.NameAttribute(NameOID.DN_QUALIFIER, line))
         certificate = (
             x509.CertificateBuilder()
-            .subject_name(
-                x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _common_name(holder.name))])
-            )
+            .subject_name(x509.Name(subject))
             .issuer_name(self.certificate.subject)
             .public_key(public)
             .serial_number(x509.random_serial_number())

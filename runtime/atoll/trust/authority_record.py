@@ -31,6 +31,7 @@ class AuthorityRecord:
     def __init__(self, folder: Path | None) -> None:
         """Loads the record. Raises ConfigError if the file exists but cannot be read, because
         ignoring it would readmit revoked islands."""
+        self.folder = folder
         self._path = None if folder is None else folder / FILE
         self._revoked: dict[str, float] = {}
         self._used: dict[str, tuple[float, str]] = {}

@@ -3,15 +3,16 @@
     identity = Identity.read(cert=Path(...), key=Path(...), ca=Path(...))
     channel = grpc.aio.secure_channel(address, channel_credentials(identity), channel_options())
 
-Thread: any; identities are immutable.
+Thread: any; identities are immutable. A new connection uses `identity.newest()`, because the files
+change when the certificate is renewed or replaced.
 """
 
 from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,8 @@ from atoll.trust.names import Holder, Role, holder_of
 if TYPE_CHECKING:
     import grpc
     from cryptography import x509
+
+    from atoll.trust.identity_files import IdentityFiles
 CERT_FILE, KEY_FILE, CA_FILE = "cert.pem", "key.pem", "ca.pem"
 """The files in an identity's folder."""
 
@@ -34,30 +37,59 @@ class Identity:
     certificate: bytes
     key: bytes
     authorities: bytes
+    files: IdentityFiles | None = field(default=None, compare=False, repr=False)
+    """The files that it was read from, if any."""
 
     @classmethod
     def read(cls, *, cert: Path, key: Path, ca: Path) -> Identity:
         """Reads the three files. Raises ConfigError if one cannot be read."""
-        texts = {}
-        for name, path in (("tls_cert", cert), ("tls_key", key), ("tls_ca", ca)):
-            try:
-                texts[name] = path.read_bytes()
-            except OSError as error:
-                raise ConfigError(f"{name} = {str(path)!r}: {error.strerror}") from None
-        return cls(certificate=texts["tls_cert"], key=texts["tls_key"], authorities=texts["tls_ca"])
+        from atoll.trust.identity_files import IdentityFiles
+
+        return IdentityFiles(cert=cert, key=key, ca=ca).newest()
 
     @classmethod
     def in_folder(cls, folder: Path) -> Identity:
         """Reads cert.pem, key.pem and ca.pem. Raises ConfigError if one cannot be read."""
         return cls.read(cert=folder / CERT_FILE, key=folder / KEY_FILE, ca=folder / CA_FILE)
 
+    def newest(self) -> Identity:
+        """Returns the identity that its files hold now."""
+        return self if self.files is None else self.files.newest()
+
+    @property
+    def parsed(self) -> x509.Certificate:
+        """The certificate. Raises ValueError if it is malformed, as the next three do."""
+        from cryptography import x509
+
+        return x509.load_pem_x509_certificate(self.certificate)
+
+    @property
+    def holder(self) -> Holder:
+        return holder_of(self.parsed)
+
     @property
     def ends_s(self) -> float:
         """The Unix time at which the certificate expires."""
+        return self.parsed.not_valid_after_utc.timestamp()
+
+    @property
+    def authority_ends_s(self) -> float:
+        """The Unix time at which the authority that signed it expires, or 0 if none did."""
         from cryptography import x509
 
-        certificate = x509.load_pem_x509_certificate(self.certificate)
-        return certificate.not_valid_after_utc.timestamp()
+        own, trusted = self.parsed, x509.load_pem_x509_certificates(self.authorities)
+        ends = [one.not_valid_after_utc.timestamp() for one in trusted if signed_by(own, one)]
+        return max(ends, default=0.0)
+
+    @property
+    def has_its_key(self) -> bool:
+        """Whether the key belongs to the certificate."""
+        from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+        try:
+            return load_pem_private_key(self.key, None).public_key() == self.parsed.public_key()
+        except (ValueError, TypeError):
+            return False
 
     def checked(self, now: datetime) -> Holder:
         """Validates the identity and returns its holder.
@@ -77,7 +109,7 @@ class Identity:
             raise ConfigError(f"tls_cert, tls_key, tls_ca: {error}") from None
         if key.public_key() != certificate.public_key():
             raise ConfigError("tls_key is not the key of tls_cert")
-        if not any(_signed_by(certificate, authority) for authority in authorities):
+        if not any(signed_by(certificate, authority) for authority in authorities):
             raise ConfigError("tls_cert was not signed by an authority in tls_ca")
         if now >= certificate.not_valid_after_utc:
             raise ConfigError(
@@ -104,7 +136,25 @@ def load_into(context: ssl.SSLContext, identity: Identity) -> None:
         raise ConfigError(f"tls_cert, tls_key, tls_ca: {error}") from None
 
 
-def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+class NewestContext:
+    """Provides a TLS context for an identity's newest certificate. Any thread."""
+
+    def __init__(self, identity: Identity, make: Callable[[Identity], ssl.SSLContext]) -> None:
+        """Raises ConfigError if the identity is unusable."""
+        self._make = make
+        self._made = (identity, make(identity))
+
+    def get(self) -> ssl.SSLContext:
+        """Returns the context for a new connection."""
+        identity, context = self._made
+        if (newest := identity.newest()) != identity:
+            context = self._make(newest)
+            self._made = (newest, context)
+        return context
+
+
+def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Returns whether the authority has signed the certificate."""
     from cryptography.exceptions import InvalidSignature
 
     try:
@@ -118,6 +168,7 @@ def channel_credentials(identity: Identity) -> grpc.ChannelCredentials:
     """Returns credentials for a caller with a certificate. The gate enforces the TLS version."""
     import grpc
 
+    identity = identity.newest()
     return grpc.ssl_channel_credentials(identity.authorities, identity.key, identity.certificate)
 
 

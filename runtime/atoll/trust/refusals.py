@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from atoll.trust.identity import Identity
 
 MAX_REPLY_BYTES = 4096
+EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 NO_CERTIFICATE_ADVICE = (
     "name yours (--tls DIR, or ATOLL_TLS_DIR; the operator's is in the authority's folder, as "
     "certs/operator), or get one with a token (atoll certs enroll)"
@@ -57,6 +58,7 @@ def explain_refusal(
     would accept the call.
     """
     if identity is not None:
+        identity = identity.newest()
         try:
             identity.checked(now)
         except ConfigError as error:
@@ -91,6 +93,12 @@ def _ask_coordinator(plain: socket.socket, identity: Identity | None) -> Refusal
                 return None
             objection = wrapped.recv(MAX_REPLY_BYTES).decode("utf-8", errors="replace").strip()
     except ssl.SSLCertVerificationError as error:
+        if error.verify_code == EXPIRED:
+            return Refusal(
+                text="the coordinator's certificate or the job's authority has expired",
+                step="replace the files on the coordinator's machine (atoll certs extend makes "
+                "them), and ca.pem here; nothing needs a restart",
+            )
         return Refusal(
             text="the server there is not the coordinator of your certificate's job "
             f"({error.verify_message})",

@@ -119,7 +119,9 @@ class JobFacts:
     troubles: Mapping[str, float] = field(default_factory=dict)
     """Problems of the launchers' machines, with the time at which each began."""
     expiries: Mapping[str, float] = field(default_factory=dict)
-    """When each certificate expires, by its holder."""
+    """When each certificate expires that does not renew itself, by its holder."""
+    signs: bool = True
+    """Whether the coordinator holds the authority."""
     losses: tuple[float, ...] = ()
     """The times at which islands were lost during the last hour."""
     parity: Incident | None = None

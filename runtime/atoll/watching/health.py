@@ -56,13 +56,15 @@ _REASONS = {
 class Health:
     """Keeps `verdict` current. Call `observe` regularly and `record_event` for each event."""
 
-    def __init__(self, expiries: Callable[[], Mapping[str, float]] = dict) -> None:
-        """`expiries` returns the expiry time of each certificate, by its holder."""
+    def __init__(
+        self, expiries: Callable[[], Mapping[str, float]] = dict, *, signs: bool = True
+    ) -> None:
+        """`expiries` and `signs` supply the `JobFacts` of these names."""
         self.verdict = judge.judge(JobFacts(now_s=0.0, stage=Stage.WAITING), ())
         self.supervised: Mapping[str, SupervisedIsland] = {}
         """The launchers' reports by island, newest last."""
         self._expiries = expiries
-        self._facts = JobFacts(now_s=0.0, stage=Stage.WAITING)
+        self._facts = JobFacts(now_s=0.0, stage=Stage.WAITING, signs=signs)
         self._first_seen: judge.FirstSeen = {}
         self._rounds: deque[tuple[float, int]] = deque(maxlen=ROUND_WINDOW + 1)
         self._gone: dict[str, LostIsland] = {}

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from shlex import quote
 
 from atoll.membership.steering import BELOW_FLOOR
+from atoll.trust.names import may_speak_for
 from atoll.watching.facts import JobFacts
 from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
@@ -15,8 +16,8 @@ ALARM_DURATION_S = 3600.0
 MAX_CHECKPOINT_AGE_S = 7200.0
 """A newest checkpoint that is older than this is reported."""
 WEEK_S, DAY_S = 7 * 86400.0, 86400.0
-COORDINATOR = "the coordinator"
-"""The key of the coordinator's certificate in `JobFacts.expiries`."""
+COORDINATOR, AUTHORITY = "the coordinator", "the job's authority"
+"""The keys in `JobFacts.expiries` that are no islands."""
 
 _DISK_FULL_MARKERS = ("No space left", "quota", "disk is full", "Read-only file system")
 
@@ -130,26 +131,42 @@ def troubles(facts: JobFacts) -> Iterator[Finding]:
 
 def certificates(facts: JobFacts) -> Iterator[Finding]:
     """Reports certificates that expire soon; their holders could not rejoin afterwards."""
+    islands = (*(island.name for island in facts.islands), *facts.gone)
+    holders = {name for island in islands for name in may_speak_for(island)}
     for name, expiry_s in sorted(facts.expiries.items(), key=lambda pair: pair[1]):
         left_s = expiry_s - facts.now_s
-        if left_s > WEEK_S:
+        is_island = name not in (COORDINATOR, AUTHORITY)
+        if left_s > WEEK_S or (is_island and name not in holders):
             continue
-        is_island = name != COORDINATOR
         when = f"ends in {span(left_s)}" if left_s > 0 else f"has ended at {time_tag(expiry_s)}"
         effect = f"{name} cannot come back once it is lost" if is_island else "nobody can join then"
-        renewal = (
-            f"atoll token --enroll {ADDRESS} --island {quote(name)}  # and start it again with that"
-        )
+        if left_s <= 0:
+            effect = f"no new link with {name} can be made" if is_island else "nobody can join"
         yield Finding(
             kind="certificate",
             level=Level.ALARM if left_s < DAY_S else Level.WARNING,
             text=f"The certificate of {name} {when}: {effect}",
             since_s=expiry_s - WEEK_S,
-            advice=renewal
-            if is_island
-            else "atoll certs init  # in a new folder, for the next start",
+            advice=_replacement(name, facts, has_ended=left_s <= 0),
             island=name if is_island else "",
         )
+
+
+def _replacement(name: str, facts: JobFacts, *, has_ended: bool) -> str:
+    """Returns the advice for a certificate that does not renew itself."""
+    if name == AUTHORITY and facts.signs and not has_ended:
+        return (
+            "atoll certs extend  # in the authority's folder at the coordinator; all else follows"
+        )
+    if name == AUTHORITY:
+        return "atoll certs extend  # then replace every machine's files; nothing needs a restart"
+    if name == COORDINATOR:
+        return "atoll certs extend  # then replace the coordinator's files; it needs no restart"
+    if facts.signs and not has_ended:  # It could renew, so it runs a release that does not.
+        return (
+            f"atoll token --enroll {ADDRESS} --island {quote(name)}  # and start it again with that"
+        )
+    return f"atoll certs issue {quote(name)} --out new  # then replace its files with those in new"
 
 
 def _level_by_age(facts: JobFacts, at_s: float) -> Level:

@@ -59,7 +59,11 @@ def debounce(
 
 def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
     """Sums up the facts and findings as a verdict, headed by the worst finding."""
-    ranked = sorted(findings, key=lambda finding: -finding.level.rank)
+    # An expiry goes first, because it is the cause of what else is wrong with its holder.
+    expired = {name for name, end_s in facts.expiries.items() if end_s <= facts.now_s}
+    ranked = sorted(
+        findings, key=lambda one: (-one.level.rank, not (expired and one.kind == "certificate"))
+    )
     worst = next((finding for finding in ranked if finding.level.rank > Level.NOTE.rank), None)
     stands_still = any(finding.kind in STALL_KINDS for finding in ranked)
     until_s = 0.0 if stands_still or facts.is_paused else _estimated_end_s(facts)

@@ -31,9 +31,10 @@ class Overview:
         *,
         expiries: Callable[[], Mapping[str, float]],
         on_verdict: Callable[[Verdict], None],
+        signs: bool = True,
     ) -> None:
-        """`expiries` is passed to `Health`. `on_verdict` receives each new verdict."""
-        self.health = Health(expiries)
+        """`expiries` and `signs` go to `Health`. `on_verdict` receives each new verdict."""
+        self.health = Health(expiries, signs=signs)
         self.board = Board(job, self.health)
         self._on_verdict = on_verdict
         self._last_verdict: Verdict | None = None

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 
 from atoll.errors import ConfigError
 from atoll.trust.exposure import is_loopback
-from atoll.trust.identity import Identity, load_into
+from atoll.trust.identity import Identity, NewestContext, load_into
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class WebServer:
                     "use 127.0.0.1 (and ssh -L to look at it from elsewhere), or certificates "
                     "(docs/security.md)"
                 )
-            tls = tls_context(identity)
+            tls = NewestContext(identity, tls_context)
         try:
             self._server = _Server(host, port, self._routes, tls, admits)
         except OSError as error:
@@ -129,7 +129,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         host: str,
         port: int,
         routes: Routes,
-        tls: ssl.SSLContext | None,
+        tls: NewestContext | None,
         admits: Callable[[bytes], bool],
     ) -> None:
         self._admits = admits
@@ -158,7 +158,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             if self.tls is None:
                 super().finish_request(request, client_address)
                 return
-            with self.tls.wrap_socket(request, server_side=True) as secured:
+            with self.tls.get().wrap_socket(request, server_side=True) as secured:
                 if self._admits(secured.getpeercert(binary_form=True) or b""):
                     super().finish_request(secured, client_address)
 

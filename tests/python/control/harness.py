@@ -29,6 +29,7 @@ class Coordinator:
     ) -> None:
         self.server: CoordinatorServer
         self.port = 0
+        self._trust = {name: options.pop(name, None) for name in ("authority", "remembered")}
         self._listen, self._options, self._identity = listen, options, identity
         self._ready, self._end = threading.Event(), asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -43,6 +44,7 @@ class Coordinator:
                 listen=self._listen,
                 metrics_port=0,
                 identity=self._identity,
+                **self._trust,
             )
         )
         self.port = await self.server.start()
