@@ -198,6 +198,7 @@ class Job:
                 self._feed(sv.Saving(island=island)) if island in self._islands else None
             ),
             lambda text: self._emit(Kind.NOTE, message=text),
+            self._on_coming_back,
         )
         try:
             if self._multi_node is not None:
@@ -275,8 +276,14 @@ class Job:
 
     def _dismiss(self, island: str) -> None:
         """Stops restarting a lost island, on an operator's order."""
-        if island in self._islands and island not in self._children.running:
+        is_lost = island not in self._children.running or island in self._silent
+        if island in self._islands and is_lost:
+            self._silent.discard(island)
             self._feed(sv.Removed(island=island, why=DRAINED))
+
+    def _on_coming_back(self, island: str) -> None:
+        if island in self._silent:
+            self._feed(sv.ComingBack(island=island))
 
     def _restart(self, island: str, why: str, *, may_save: bool = False) -> None:
         if island in self._islands and island not in self._restart_reasons:
@@ -460,7 +467,9 @@ class Job:
         is_new = peer not in self._former_peers.get(island, ())
         if is_new:
             self._ever_joined.add(island)
+            self._on_coming_back(island)
         if member and is_new and island in self._children.running:
+            self._silent.discard(island)
             self._failures.pop(island, None)
             self._feed(sv.Joined(island=island))
 

@@ -79,6 +79,12 @@ class Saves:
     def is_saving(self, island: str) -> bool:
         return any(status.island == island for status in self.busy)
 
+    def is_coming_back(self, island: str) -> bool:
+        """Returns whether a process of the island has just said that it is on its way back."""
+        now_s = self._loop.time()
+        own = (process for process in self._live.values() if process.status.island == island)
+        return any(one.status.is_coming_back and now_s - one.heard_s < ANSWER_S for one in own)
+
     def is_safe(self, island: str) -> bool:
         """Returns whether the island's last committed round, if any, is in a whole checkpoint."""
         own = [process.status for process in self._live.values() if process.status.island == island]
@@ -108,13 +114,21 @@ class Saves:
         else:
             then()
 
-    def follow(self, on_saving: Callable[[str], None], show: Callable[[str], None]) -> None:
-        """Keeps naming the islands that are saving, and shows the progress of a long save."""
+    def follow(
+        self,
+        on_saving: Callable[[str], None],
+        show: Callable[[str], None],
+        on_coming_back: Callable[[str], None] = lambda island: None,
+    ) -> None:
+        """Keeps naming the islands that are saving or coming back, and shows the progress of a
+        long save."""
 
         def poll(quiet_s: float) -> None:
             busy, now_s = self.busy, self._loop.time()
             for island in {status.island for status in busy}:
                 on_saving(island)
+            for island in filter(self.is_coming_back, {one.island for one in self.statuses}):
+                on_coming_back(island)
             if busy and now_s - quiet_s >= PROGRESS_S:
                 show(statuses.describe_progress(busy))
                 ask_for_time()

@@ -22,6 +22,7 @@ from atoll_launcher.islands.supervisor_events import (
     AnnounceStop,
     Begin,
     ChildExited,
+    ComingBack,
     Contributed,
     Event,
     Finish,
@@ -57,8 +58,8 @@ RESTART_WINDOW_S = 600.0
 STARTUP_S = 2.0
 # Delay between SIGTERM and SIGKILL.
 KILL_AFTER_S = 2.0
-# A silent process may only be paused or cut off briefly. After this long it is killed, which frees
-# its memory, and restarted.
+# A silent process may only be paused or cut off. After this long without a sign of life it is
+# killed, which frees its memory, and restarted.
 SILENT_S = 60.0
 # How long a launcher that hosts the coordinator waits for other launchers' islands to finish. They
 # are at most a round behind, and a round between machines takes seconds.
@@ -164,6 +165,11 @@ class Supervisor:
                 if island.state is IslandState.RUNNING:
                     island.is_missing = True
                     island.kill_at_s = min(island.kill_at_s, now + SILENT_S)
+                actions = []
+            case ComingBack():
+                island = self.islands[event.island]
+                if island.put_out is None and not island.restart_requested:
+                    island.kill_at_s = max(island.kill_at_s, now + SILENT_S)
                 actions = []
             case RestartRequested():
                 actions = self._restart_now(self.islands[event.island], now, event.may_save)

@@ -69,6 +69,13 @@ class Silent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ComingBack:
+    """An expelled island is alive, and on its way back into the job. Repeated meanwhile."""
+
+    island: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RestartRequested:
     """An island must restart regardless of the limit, because it hangs or an operator asked."""
 
@@ -145,6 +152,7 @@ Event = (
     | Contributed
     | Missing
     | Silent
+    | ComingBack
     | RestartRequested
     | OthersPresent
     | JobStopped

@@ -23,7 +23,7 @@ from atoll.checkpoint.read import listed
 from atoll.checkpoint.rendezvous import Rendezvous, has_group
 from atoll.checkpoint.site import Site, spans_machines
 from atoll.checkpoint.write import Origin, Snapshot
-from atoll.errors import CheckpointError, MismatchError
+from atoll.errors import CheckpointError, Expelled, MismatchError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -131,6 +131,7 @@ class IslandCheckpoints:
         self._gatherer: Gatherer = LocalGatherer()
         self._held = Held()
         self._has_stepped = False  # since the last round
+        self._has_begun = False  # under this peer id
 
     def open(self, island: str, metrics: IslandMetrics | None, processes: int) -> None:
         """Opens the storage that the settings name. Raises ConfigError."""
@@ -187,6 +188,12 @@ class IslandCheckpoints:
             )
         stored = self.offered = self._site.announce(self._processes)
         return lambda: max(rollbacks.rank_of(rollbacks.generation(saved.line), saved.round), stored)
+
+    def begin_anew(self) -> None:
+        """Prepares to join again, under a new peer id."""
+        self._has_begun = False
+        if self._site is not None:
+            self._site.rename(self._membership().peer.hex())
 
     def read_nearby(self, targets: Targets, saved_s: nearby.Saving) -> bool:
         """Calls `nearby.read_nearby` with this site's locations."""
@@ -267,15 +274,23 @@ class IslandCheckpoints:
     def begin(self, on_exit: Callable[[BaseException | None], None]) -> None:
         """Starts to save `saved`, which now holds the job's state. Idempotent."""
         site, saved = self._site, self.saved
-        if site is None or saved is None or self._last.places:
+        if site is None or saved is None or self._has_begun:
             return
+        self._has_begun, is_back = True, bool(self._last.places)
         site.meet()
         site.follow(saved.line)
+        if is_back and rollbacks.generation(saved.line) != self._last.generation:
+            # Its optimizer and schedules belong to rounds that are undone.
+            raise Expelled("stopped", "the job was rolled back while this island was away")
         if not any(site.is_mate(holder.hex()) for holder in self._membership().holders):
             site.protect_newer(saved.round, saved.line)
-        site.begin(saved.round, saved.line, saved.counts)
+        if not is_back:
+            site.begin(saved.round, saved.line, saved.counts)
         mates = self._mates_in_view()
         site.set_writer(not mates or mates[0][0] == site.member.peer)
+        if is_back:
+            self._end_restoring()
+            return
         shared_bytes, own_bytes = getattr(saved, "checkpoint_bytes", (0, 0))
         site.fit_to_disk(shared_bytes, own_bytes * len(mates))
         self._ending.start(on_exit)

@@ -92,6 +92,13 @@ class Site:
             self.generation, 0 if self._found is None else self._found[1].round
         )
 
+    def rename(self, peer: str) -> None:
+        """Continues under another peer id. Call `announce` next."""
+        with contextlib.suppress(OSError):
+            self.places[0].shared.root.remove_mark(self.member.mark)
+        self.member = marks.Member(self.member.shard, peer)
+        self.mates, self._is_writer = {self.member}, False
+
     @property
     def generation(self) -> int:
         return self.rollbacks[-1].number if self.rollbacks else 0

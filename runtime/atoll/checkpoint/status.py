@@ -28,6 +28,7 @@ class SaveStatus:
         is_busy: Whether it is storing its last round, of which `bytes` are written.
         problem: Why `round` could not be stored at some location.
         orders: How many orders it has taken up.
+        is_coming_back: Whether it is out of the job after an outage, and on its way back.
     """
 
     island: str = ""
@@ -44,6 +45,7 @@ class SaveStatus:
     total_bytes: int = 0
     problem: str = ""
     orders: int = 0
+    is_coming_back: bool = False
 
 
 def describe_progress(busy: Sequence[SaveStatus]) -> str:

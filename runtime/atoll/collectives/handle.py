@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from atoll import errors
+from atoll.membership.exile import EXILE_EPOCH
 
 if TYPE_CHECKING:
     from atoll import _core
@@ -31,6 +32,8 @@ _OUTCOME_TIMEOUT_NS = 1_000_000_000
 """How long to wait for an outcome, which is stored just after the op's OpEnded event is sent."""
 _CAUSE_TIMEOUT_S = 1.0
 """A failed op waits at most this long for the session to learn the cause."""
+_OUTSIDE_VIEWS = frozenset(("send", "recv", "exchange", "fetch", "gather_in_island"))
+"""The kinds of ops that not all members commit."""
 
 
 class Registry(Protocol):
@@ -38,6 +41,7 @@ class Registry(Protocol):
 
     engine: _core.Engine
     activity: Activity
+    explain: Callable[[errors.AtollError], errors.AtollError]
 
     def expiry_of(self, op: int, outcome: _core.Outcome, what: str) -> errors.AtollError | None: ...
     def settled(self, op: int, kind: str, outcome: _core.Outcome) -> None: ...
@@ -231,6 +235,8 @@ class Handle(Generic[R_co]):
         self._registry.forget(self._op)
 
     def _raise_if_failed(self, outcome: _core.Outcome) -> _core.Outcome:
+        if outcome.epoch == EXILE_EPOCH and self._kind not in _OUTSIDE_VIEWS:
+            raise self._registry.explain(errors.SessionClosed(f"{self._description}: expelled"))
         if outcome.code == "ok":
             return outcome
         # Earlier events inform the session of a new view or of its end. Waiting for them keeps an

@@ -55,7 +55,7 @@ class Collectives:
         self.engine = engine
         self.activity = activity or Activity()
         self._deadlines = None if activity is None else OpDeadlines(activity, op_timeout_s)
-        self._explain = explain
+        self.explain = explain
         self._members_of = members_of
         self._op_timeout_ns = nanos("op_timeout_s", op_timeout_s)
         self._observe = observe
@@ -113,7 +113,7 @@ class Collectives:
         except _core.CoreError as error:
             if error.code == "closed":
                 fault = errors.SessionClosed(f"{kind}: the session is closed")
-                raise self._explain(fault) from None
+                raise self.explain(fault) from None
             raise errors.MisuseError(f"{kind}: {error}") from None
 
     def track(self, op: int, handle: Handle[Any], timeout_s: float | None = None) -> None:
@@ -255,7 +255,7 @@ class Collectives:
     ) -> errors.AtollError | None:
         """Returns the exception for an outcome, or None if the op committed."""
         fault = self._to_exception(outcome, what, bound_to)
-        return None if fault is None else self._explain(fault)
+        return None if fault is None else self.explain(fault)
 
     def _to_exception(
         self, outcome: _core.Outcome, what: str, bound_to: int

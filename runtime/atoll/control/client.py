@@ -36,17 +36,21 @@ from atoll.membership.peer_events import (
     AppObservedRates,
     AppReady,
     AppReport,
+    AppSettled,
+    AppSteps,
     Carry,
     Dial,
     Drop,
     EngineStarted,
     Expect,
     FenceEngine,
+    GatherInIsland,
     InstallEngine,
     MessageReceived,
     PeerAction,
     PeerEnded,
     PeerEvent,
+    PeerExiled,
     Probe,
     Reconnect,
     SendMessage,
@@ -128,7 +132,7 @@ class ControlClient:
         self._connect_timeout_s = connect_timeout_s
         self._on_op_ended = on_op_ended
         self._on_fence_over = on_fence_over
-        self._machine = PeerMachine(
+        self._new_machine = lambda: PeerMachine(
             peer=peer_id(secrets.token_bytes(16), processes=processes or shards, groups=shards),
             island=island,
             shard=shard,
@@ -139,6 +143,7 @@ class ControlClient:
             coordinators=coordinators,
             leave_s=leave_s,
         )
+        self._machine = self._new_machine()
         self._identity = identity
         self._engine: Engine | None = None
         self._driver: EngineDriver | None = None
@@ -217,6 +222,19 @@ class ControlClient:
         """Reports that this peer holds the shared state of view `epoch` (None: the current one)."""
         held_epoch = self.membership().view.epoch if epoch is None else epoch
         self._post(AppHolding(epoch=held_epoch))
+
+    def settle(self) -> None:
+        """Makes later expulsions exiles. Raises the error that has ended this peer before."""
+        self._post(AppSettled())
+        self.wait(lambda state: state.is_settled, threading.TIMEOUT_MAX)
+
+    def renew(self) -> None:
+        """Closes the engine of an expelled peer, and begins to register under a new peer id."""
+        former = self._membership.peer
+        self._call(self._renew)
+        with self._changed:
+            while self._membership.peer == former and self._thread and self._thread.is_alive():
+                self._changed.wait(TICK_S)
 
     def report(self, report: Report | CourseNews) -> None:
         """Sends a report for status displays and metrics."""
@@ -352,7 +370,13 @@ class ControlClient:
                 self._start_engine(secret)
             case PeerEnded():
                 self._end()
+            case PeerExiled():
+                # A program that enters a later step than the one read here sees the exile there.
+                self._publish(None)
+                self._post(AppSteps(steps=self._steps()))
             case Expect() | Dial() | Carry() | Drop() | FenceEngine() | InstallEngine() | Probe():
+                self._command(action)
+            case GatherInIsland():
                 self._command(action)
             case _:
                 assert_never(action)
@@ -379,6 +403,11 @@ class ControlClient:
             connected=machine.connected,
             left=machine.left,
             ended=ended,
+            is_listening=machine.listening,
+            is_settled=machine.is_settled,
+            exiled=machine.exile and machine.exile.error,
+            last_step=machine.exile.last_step if machine.exile else 0,
+            was_cut_off=machine.was_cut_off,
             draining=machine.draining,
             coming=machine.coming,
             orders=machine.orders,
@@ -392,7 +421,19 @@ class ControlClient:
         self._history = {**dict(kept), view.epoch: view}
 
     def _wants_stream(self) -> bool:
-        return self._machine.ended is None and not self._machine.left
+        machine = self._machine
+        return machine.ended is None and machine.exile is None and not machine.left
+
+    def _renew(self) -> None:
+        driver, self._driver = self._driver, None
+        if driver is not None:
+            driver.close()
+            driver.detach(asyncio.get_running_loop())
+        former, self._machine = self._machine, self._new_machine()
+        self._machine.succeed(former)
+        self._history, self._links_measured = {}, False
+        self._publish(self._machine.ended)
+        self._stream.reopen(0.0, self._machine.coordinator)
 
     # --- the engine -------------------------------------------------------------------------------
 

@@ -54,6 +54,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
         installed_epoch=v.installed_epoch,
         shard=fields.shard(v.shard),
         shards=fields.shards(v.shards),
+        comes_back=v.comes_back,
     ),
     "listening": lambda v: m.Listening(endpoints=fields.endpoints(v.endpoints)),
     "heartbeat": fields.heartbeat,
@@ -104,6 +105,7 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
                     installed_epoch=message.installed_epoch,
                     shard=message.shard,
                     shards=message.shards,
+                    comes_back=message.comes_back,
                 )
             )
         case m.Listening(endpoints=endpoints):

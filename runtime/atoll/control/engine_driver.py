@@ -19,9 +19,11 @@ from atoll.membership.peer_events import (
     Carry,
     Dial,
     Drop,
+    EngineGathered,
     EngineProbed,
     Expect,
     FenceEngine,
+    GatherInIsland,
     InstallEngine,
     LinkDown,
     PeerEvent,
@@ -36,7 +38,11 @@ logger = logging.getLogger(__name__)
 _PROBE_TIMEOUT_S = 20.0
 """On a long, fast path a burst lasts up to 8 s."""
 
-EngineCommand = Expect | Dial | Carry | Drop | FenceEngine | InstallEngine | Probe
+_OUTCOME_TIMEOUT_NS = 1_000_000_000
+"""An op's outcome is stored just after its event is sent."""
+_NEVER_NS = 2**63 - 1  # `_core.NEVER_NS`
+
+EngineCommand = Expect | Dial | Carry | Drop | FenceEngine | InstallEngine | Probe | GatherInIsland
 
 
 def _pairs(endpoints: tuple[Endpoint, ...]) -> list[tuple[str, int]]:
@@ -70,6 +76,7 @@ class EngineDriver:
         self._on_event = on_event
         self._on_op_ended = on_op_ended
         self._probes: dict[int, PeerId] = {}  # by op
+        self._gather: int | None = None  # its op
         self._logged_topology = b""  # the topology that was logged last
         self._followers: dict[int, Callable[[Begun], None]] = {}  # by channel
 
@@ -102,6 +109,8 @@ class EngineDriver:
                 logger.warning("%s", event.message)
             if isinstance(event, int) and event in self._probes:
                 self._finish_probe(event)
+            elif isinstance(event, int) and event == self._gather:
+                self._finish_gather(event)
             elif isinstance(event, int):
                 self._on_op_ended(event)
             else:
@@ -136,6 +145,12 @@ class EngineDriver:
                 rate_bytes_per_s=outcome.bytes_per_s, rtt_s=outcome.round_trip_ns / 1e9
             )
         self._on_event(EngineProbed(peer=peer, figures=figures))
+
+    def _finish_gather(self, op: int) -> None:
+        outcome = self._engine.wait(op, _OUTCOME_TIMEOUT_NS)
+        self._engine.release(op)
+        if outcome is not None and outcome.code == "ok":  # Otherwise the engine has closed.
+            self._on_event(EngineGathered(values=tuple(outcome.notes)))
 
     def _log_topology(self, epoch: int, topology: bytes) -> None:
         """Logs the plans for a topology, once per new measurement."""
@@ -187,5 +202,8 @@ class EngineDriver:
             case Probe(peer=peer, burst_s=burst_s):
                 op = engine.probe(peer, duration_s=burst_s, timeout_s=_PROBE_TIMEOUT_S)
                 self._probes[op] = peer
+            case GatherInIsland(tag=tag, value=value):
+                self._gather = engine.gather_in_island(0, tag, value, _NEVER_NS)
+                engine.watch(self._gather)
             case _:
                 assert_never(command)

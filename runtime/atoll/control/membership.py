@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from atoll.errors import AtollError
+from atoll.errors import AtollError, Expelled
 from atoll.membership.messages import PeerId, PeerInfo, View
 from atoll.membership.steering import Orders
 
@@ -30,7 +30,17 @@ class Membership:
     """Whether the stream to the coordinator is up."""
     left: bool
     ended: AtollError | None
-    """The error that removed this peer from the job, such as CannotJoin or Expelled. Final."""
+    """The error that removed this peer from the job, such as CannotJoin or Expelled."""
+    is_listening: bool = True
+    """Whether the coordinator has welcomed this peer, and its engine runs."""
+    is_settled: bool = False
+    """Whether an expulsion leads to `exiled`, if the island is intact, and not to `ended`."""
+    exiled: Expelled | None = None
+    """The expulsion from which this process may come back (see `atoll.membership.exile`)."""
+    last_step: int = 0
+    """The step at which the processes of an exiled island give up; 0 until they have agreed."""
+    was_cut_off: bool = False
+    """Whether a bad line may have caused the expulsion."""
     draining: str = ""
     """Why this island must leave after its current round; empty if it may stay."""
     orders: Orders = field(default_factory=Orders)

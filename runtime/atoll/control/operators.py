@@ -25,6 +25,7 @@ from atoll.control.fields import MalformedMessage
 from atoll.control.rollback_call import Rollbacks
 from atoll.control.steer_call import steer
 from atoll.errors import MisuseError
+from atoll.membership.absences import REMOVED
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
@@ -111,7 +112,7 @@ class Operators:
     async def _drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._term_or_abort(context)
-        if request.island not in term.machine.islands and self._dismiss(request.island):
+        if request.island not in term.machine.islands and await self._dismiss(request.island, term):
             return pb.DrainReply(message=_GONE.format(request.island))
         await self._require_island(request.island, term, context)
         why = request.message or "an operator wants it"
@@ -125,7 +126,7 @@ class Operators:
         if request.restart:
             if not (is_registered or self._launchers_of(request.island)):
                 await self._require_island(request.island, term, context)
-        elif not is_registered and self._dismiss(request.island):
+        elif not is_registered and await self._dismiss(request.island, term):
             return pb.KillReply(message=_GONE.format(request.island))
         else:
             await self._require_island(request.island, term, context)
@@ -179,9 +180,10 @@ class Operators:
                 grpc.StatusCode.NOT_FOUND, _unknown_island_message(island, term.machine.islands)
             )
 
-    def _dismiss(self, island: str) -> bool:
-        """Prevents a departed island from being restarted. Returns whether it was known."""
+    async def _dismiss(self, island: str, term: Term) -> bool:
+        """Keeps a departed island from restarting or coming back. Returns whether it was known."""
         known = self._health.dismiss(island)
+        await term.handled(KillRequested(island=island, message=REMOVED))
         for launcher in self._launchers_of(island):
             launcher.commands.put_nowait(pb.LauncherCommand(dismiss=island))
         return known

@@ -86,8 +86,10 @@ class Limits:
 class Cursor:
     """This process's position in its share. It lets a new iterator resume an abandoned one."""
 
-    def __init__(self, gather: Gather = local_gather) -> None:
+    def __init__(self, gather: Gather = local_gather, comebacks: Callable[[], int] = int) -> None:
         self.gather = gather
+        self.comebacks = comebacks
+        """Counts the outages after which the method has taken the job's ledger for its own."""
         self.tokens = TokenCounter(gather)
         self.plan: Plan | None = None
         """The last iterator's plan."""
@@ -149,12 +151,18 @@ class DataSource(ABC):
     def agree(self) -> AgreedShare:
         return agree_on_share(self.method, self.cursor.gather, leaving=self.is_leaving())
 
-    def end(self, *, has_reached_limit: bool) -> None:
-        """Ends an iteration. An island that has not reached the limit leaves the job."""
+    def end(self, *, has_reached_limit: bool) -> bool:
+        """Ends an iteration. An island that has not reached the limit leaves the job. Returns False
+        if an outage has cost the last rounds, which may then have to be trained again."""
+        comebacks = self.cursor.comebacks()
+        self.method.finish()
+        if has_reached_limit and self.cursor.comebacks() != comebacks:
+            return False
         self.finish()
         if not has_reached_limit:
             # The others keep training, so a later collective of this script would not match theirs.
             self.leave()
+        return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,7 +193,6 @@ class Source(DataSource):
     def finish(self) -> None:
         self.cursor.plan, self.cursor.is_at_limit = self.plan, True
         self.loader.close()
-        self.method.finish()
 
 
 Checking = Callable[[], AbstractContextManager[None]]
@@ -225,21 +232,21 @@ def iterate(source: DataSource, limits: Limits, checking: Checking = nullcontext
         MismatchError: It differs from that of the other islands.
         DataError: This island cannot read it.
     """
-    method, is_open = source.method, False
+    method, opened_at = source.method, None
     source.begin()
     while True:
         is_done = limits.counts_work and method.has_reached_limit()
         share = source.agree()
         limit_reached = is_done or limits.reached(method.running, share.epoch)
         if limit_reached or share.leaving:
-            break
-        if is_open:
+            if source.end(has_reached_limit=limit_reached):
+                return
+        elif opened_at == source.cursor.comebacks():
             yield from source.batches(share)
         else:
             with checking():
                 source.open()
-            is_open = True
-    source.end(has_reached_limit=limit_reached)
+            opened_at = source.cursor.comebacks()
 
 
 class _PlansDiffer(errors.MismatchError):

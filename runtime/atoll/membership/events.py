@@ -41,6 +41,7 @@ class CoordinatorOptions:
     form_settle_s: float = 0.2  # a first view waits this long for more founders
     form_patience_s: float = 2.0  # and this long for peers that are not ready
     join_timeout_s: float = 60.0  # a joiner has this long to link with all members
+    return_patience_s: float = 600.0  # for the last holder of the state, if it is cut off
     shards_timeout_s: float = 60.0  # from an island's first shard to its last
     leave_patience_s: float = 5.0  # the rest of an island has this long to follow a leaver
     stall_s: float = 2.0  # a longer gap between two calls is the coordinator's own pause
@@ -185,6 +186,7 @@ class Snapshot:
     relayed: tuple[Relayed, ...] = ()
     orders: Orders = field(default_factory=Orders)
     regrouped: Regrouped | None = None
+    barred: frozenset[str] = frozenset()  # islands that may not come back by themselves
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,6 +119,8 @@ class Register:
     shard: int = 0
     shards: int = 1
     """The number of peers in the island, which equals the job's shard groups."""
+    comes_back: bool = False
+    """Whether the process was expelled from this job under another peer id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

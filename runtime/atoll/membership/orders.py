@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from atoll.membership.absences import bar
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.membership.messages import Departure, DrainNotice
 from atoll.membership.state import State
@@ -16,6 +17,7 @@ def drain(state: State, event: DrainRequested) -> None:
     if island is None:
         return
     state.job.dismissed.add(event.island)
+    bar(state, event.island)  # The notice may not reach it.
     peers = list(island.peers.values())
     if not any(peer.draining for peer in peers):
         text = f"{event.island} is to leave: {event.message}"
@@ -72,11 +74,14 @@ def _is_news(state: State, order: Order) -> bool:
 
 
 def kill(state: State, event: KillRequested) -> None:
-    """Expels an island immediately. The other members continue after an abort."""
+    """Expels an island immediately. The other members continue after an abort. An island that is
+    away is expelled when it comes back."""
     island = state.islands.get(event.island)
+    if not event.restart and (island is not None or event.island in state.history.names):
+        state.job.dismissed.add(event.island)
+        bar(state, event.island)
     if island is None:
         return
-    if not event.restart:
-        state.job.dismissed.add(event.island)
     reason = Departure.SILENT if event.restart else Departure.KILLED
     state.lose(next(iter(island.peers.values())), reason, event.message)
+    state.job.absent.pop(event.island, None)

@@ -15,6 +15,7 @@ from atoll.errors import AtollError, CannotJoin, JobStopped
 from atoll.errors import Expelled as ExpelledError
 from atoll.membership.departure import PendingDeparture
 from atoll.membership.detours import Detours
+from atoll.membership.exile import EXILE_EPOCH, MAY_COME_BACK, Exile
 from atoll.membership.fences import Fences
 from atoll.membership.link_probes import LinkProbes
 from atoll.membership.messages import (
@@ -59,7 +60,10 @@ from atoll.membership.peer_events import (
     AppObservedRates,
     AppReady,
     AppReport,
+    AppSettled,
+    AppSteps,
     EngineFenced,
+    EngineGathered,
     EngineInstalled,
     EngineProbed,
     EngineStarted,
@@ -71,6 +75,7 @@ from atoll.membership.peer_events import (
     PeerAction,
     PeerEnded,
     PeerEvent,
+    PeerExiled,
     Probe,
     Reconnect,
     SendMessage,
@@ -132,6 +137,12 @@ class PeerMachine:
         self.orders = Orders()
         self._news: CourseNews | None = None
         self.ended: AtollError | None = None
+        self.is_settled = False  # see `AppSettled`
+        self.exile: Exile | None = None
+        self.was_cut_off = False  # whether a bad line may have caused its expulsion
+        self._island: tuple[PeerId, ...] = ()  # as in the last InstallEngine
+        self._is_divided = False  # a link inside the island has lost data
+        self._job_secret = b""  # known in advance to a process that comes back
         self._register = Register(
             software_version=software_version,
             job=job,
@@ -199,10 +210,19 @@ class PeerMachine:
     def handle(self, event: PeerEvent, now_s: float) -> list[PeerAction]:
         """Applies an event at the monotonic time `now_s` and returns the resulting actions."""
         self._now_s = now_s
-        if self.ended is None:
+        if self.ended is None and self.exile is not None:
+            self._dispatch_in_exile(self.exile, event)
+        elif self.ended is None:
             self._dispatch(event)
         actions, self._actions = self._actions, []
         return actions
+
+    def succeed(self, former: PeerMachine) -> None:
+        """Makes this new machine the one with which an expelled process comes back."""
+        self._register = replace(self._register, comes_back=True)
+        self._route, self._job_secret = former._route, former._secret or former._job_secret
+        if former.draining or former._departure.reason:
+            self.ended = former._departure.farewell()
 
     def _dispatch(self, event: PeerEvent) -> None:
         match event:
@@ -217,8 +237,10 @@ class PeerMachine:
                 self._endpoints = endpoints
                 self._send(Listening(endpoints=endpoints))
             case LinkUp(peer=peer):
+                self._is_divided |= peer in self.island_peers and peer in self.linked
                 self._links.up(peer)
             case LinkDown(peer=peer):
+                self._is_divided |= peer in self.island_peers and peer in self.linked
                 if event.reason == "died" and peer in self.view.ids and self._view_is_stable():
                     # An abort is certain to follow, so do not wait for its fence.
                     self._fences.freeze(self._now_s)
@@ -235,6 +257,10 @@ class PeerMachine:
                 if epoch == self.view.epoch and self.member:
                     self._holding = True
                     self._send(Holding())
+            case AppSettled():
+                self.is_settled = True
+            case AppSteps() | EngineGathered():
+                pass  # They belong to an exile.
             case AppLeave(reason=reason):
                 self._leave(reason)
             case AppDrain(message=text):
@@ -255,6 +281,26 @@ class PeerMachine:
                 self._tick()
             case _:
                 assert_never(event)
+
+    def _dispatch_in_exile(self, exile: Exile, event: PeerEvent) -> None:
+        match event:
+            case EngineFenced(attempt=attempt, progress=progress) if attempt == EXILE_EPOCH:
+                self._actions += exile.fenced(progress)
+            case AppSteps(steps=steps):
+                self._actions += exile.stepped(steps)
+            case EngineGathered(values=values):
+                self._actions += exile.gathered(values)
+            case EngineInstalled(epoch=epoch) if epoch == EXILE_EPOCH:
+                self.view, self._pending = exile.view, {}
+                self._links.forget_all_but(exile.island)
+            case LinkUp(peer=peer) | LinkDown(peer=peer) if peer in exile.island:
+                self._end(exile.error)
+            case AppLeave(reason=reason):
+                self._departure.reason = reason
+                self._end(exile.error)
+            case AppDrain(message=text):
+                self._departure.request(text, self._now_s)
+                self._end(self._departure.farewell())
 
     # --- the stream -------------------------------------------------------------------------------
 
@@ -348,7 +394,7 @@ class PeerMachine:
                 self._link_probes.begin(message, self.view, self._now_s)
                 self._measure()
             case Expelled(reason=reason, message=text):
-                self._end(ExpelledError(reason.value, text))
+                self._on_expelled(reason, text)
             case Refused(message=text, shard_groups=groups):
                 # A reconnecting peer may be refused while its old stream still looks alive.
                 if not self._secret or self.view.epoch:
@@ -370,7 +416,7 @@ class PeerMachine:
                 assert_never(message)
 
     def _on_welcome(self, message: Welcome) -> None:
-        if self._secret and message.secret != self._secret:
+        if (self._secret or self._job_secret) not in (b"", message.secret):
             self._end(
                 CannotJoin("the coordinator was restarted without its store; restart this island")
             )
@@ -386,6 +432,21 @@ class PeerMachine:
             self._secret = message.secret
             self._actions.append(StartEngine(secret=message.secret))
 
+    def _on_expelled(self, reason: Departure, text: str) -> None:
+        error = ExpelledError(reason.value, text)
+        is_unheard = not self.connected or reason in (Departure.SILENT, Departure.CRASHED)
+        self.was_cut_off = reason in MAY_COME_BACK and is_unheard
+        is_leaving = self.draining or self._departure.reason
+        is_omitted = any(self.peer not in one.view.ids for one in self._pending.values())
+        is_intact = self.is_settled and not (self._is_divided or is_leaving or is_omitted)
+        if reason not in MAY_COME_BACK or not is_intact:
+            self._end(error)
+            return
+        self._stream_open = self.connected = False
+        own = View(members=tuple(info for info in self.view.members if info.id == self.peer))
+        self.exile = Exile(error, own, self._island)
+        self._actions += [PeerExiled(), FenceEngine(attempt=EXILE_EPOCH, kind=ChangeKind.ABORT)]
+
     def _on_install(self, message: Install) -> None:
         epoch = message.view.epoch
         if epoch <= self.view.epoch:
@@ -395,7 +456,10 @@ class PeerMachine:
             self._newest_epoch = epoch
             self._fences.on_view()
             self._links.settle()
-        shard_group = message.view.shard_group(self.shard)
+        shard_group, self._island = (
+            message.view.shard_group(self.shard),
+            self._island_of(message.view),
+        )
         self._pending[epoch] = replace(message, view=shard_group)
         self._actions.append(
             InstallEngine(
@@ -403,7 +467,7 @@ class PeerMachine:
                 first_ops=message.first_ops,
                 kind=message.kind,
                 topology=message.topology,
-                island=self._island_of(message.view),
+                island=self._island,
             )
         )
 

@@ -86,6 +86,13 @@ class EngineProbed:
     figures: LinkFigures | None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineGathered:
+    """A GatherInIsland has ended with these values, by shard."""
+
+    values: tuple[int, ...]
+
+
 # --- in: the session ------------------------------------------------------------------------------
 
 
@@ -99,6 +106,18 @@ class AppHolding:
     """The program holds the state of view `epoch`. The claim is void in any other view."""
 
     epoch: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppSettled:
+    """The program has entered the job, and can do so again after an expulsion."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppSteps:
+    """The answer to PeerExiled: the training steps that the program has entered."""
+
+    steps: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,12 +171,15 @@ PeerEvent = (
     | EngineInstalled
     | AppReady
     | AppHolding
+    | AppSettled
+    | AppSteps
     | AppLeave
     | AppDrain
     | AppReport
     | AppMeasure
     | AppObservedRates
     | EngineProbed
+    | EngineGathered
     | Tick
 )
 
@@ -254,6 +276,19 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class GatherInIsland:
+    """Gather a 64-bit value from each process of the island. EngineGathered follows."""
+
+    tag: int
+    value: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerExiled:
+    """The peer is expelled and may come back. Tell the program, and only then send AppSteps."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerEnded:
     """The peer has left the job for the reason given by `error`."""
 
@@ -271,5 +306,7 @@ PeerAction = (
     | FenceEngine
     | InstallEngine
     | Probe
+    | GatherInIsland
+    | PeerExiled
     | PeerEnded
 )

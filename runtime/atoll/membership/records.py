@@ -37,6 +37,7 @@ class Peer:
     lost_s: float | None = None  # when its stream broke
     restored: bool = False  # restored from the store and not reconnected yet
     listening_s: float | None = None
+    comes_back: bool = False  # its process was a member before
     ready: bool = False
     offered_round: int = 0  # the newest that it could give a job without a state
     leaving: Departure | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from atoll.membership.absences import REMOVED
 from atoll.membership.messages import (
     PROTOCOL_VERSION,
     Departure,
@@ -26,6 +27,10 @@ def register(state: State, stream: int, message: Register) -> None:
     reason = _check_registration(state, message, known)
     if reason:
         state.close(stream, Refused(message=reason, shard_groups=state.shards))
+        return
+    was_member = message.comes_back or message.installed_epoch
+    if known is None and was_member and message.island in state.job.barred:
+        state.close(stream, Expelled(reason=Departure.KILLED, message=REMOVED))
         return
     if known is None and (message.installed_epoch or _is_shard_of_lost_island(state, message.peer)):
         departure, text = state.history.departed.get(
@@ -97,7 +102,8 @@ def _add_peer(state: State, message: Register) -> Peer:
     )
     state.next_order += 1
     state.dirty = True
-    peer = Peer(info=info, stream=None, heard_s=state.now_s)
+    peer = Peer(info=info, stream=None, heard_s=state.now_s, comes_back=message.comes_back)
+    state.job.barred.discard(message.island)
     state.peers[message.peer] = peer
     state.shards = message.shards
     state.admit(peer)

@@ -90,6 +90,7 @@ class State:
         self.job.trained = snapshot.trained
         self.job.complete = snapshot.complete
         self.job.orders, self.job.regrouped = snapshot.orders, snapshot.regrouped
+        self.job.barred = set(snapshot.barred)
         self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
@@ -131,6 +132,7 @@ class State:
             relayed=self.relays.all,
             orders=self.job.orders,
             regrouped=self.job.regrouped,
+            barred=frozenset(self.job.barred),
         )
 
     # --- views ------------------------------------------------------------------------------------
@@ -277,6 +279,8 @@ class State:
             self.views.change.answers.pop(peer.id, None)
         self.dirty = self.directory.changed = True
         self.job.reached = max(self.job.reached, peer.report.round if peer.report else 0)
+        if reason is Departure.SILENT and peer.report and peer.id in self.views.holders:
+            self.job.absent[peer.info.island] = peer.report.round, self.now_s
         self._remove_from_island(peer, reason, message)
 
     def _remove_from_island(self, peer: Peer, reason: Departure, message: str) -> None:
@@ -339,6 +343,7 @@ class State:
         for peer in list(self.peers.values()):
             self.depart(peer, reason, message, expel=True)
         self.views.broken |= bool(self.newest.view.members)
+        self.job.absent.clear()
         self.job.dormant = True
 
     def lose(self, peer: Peer, reason: Departure, message: str) -> None:

@@ -141,6 +141,12 @@ class JobPhase:
     stopping: str = ""
     dismissed: set[str] = field(default_factory=set)
     """Islands that an operator has removed permanently."""
+    barred: set[str] = field(default_factory=set)
+    """Those of them whose processes may still be trying to come back. Owner: `absences`."""
+    absent: dict[str, tuple[int, float]] = field(default_factory=dict)
+    """The islands that were cut off with the present state: their last round, and the time."""
+    awaits_holder: bool = False
+    """Whether the first view waits for one of them."""
     awaited: frozenset[str] = frozenset()
     """The members that a rollback has ended. The next view needs as many."""
     orders: Orders = field(default_factory=Orders)

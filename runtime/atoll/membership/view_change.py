@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from atoll.membership import regrouping
+from atoll.membership.absences import awaits_holder
 from atoll.membership.answers import on_fenced
 from atoll.membership.islands import (
     advance_islands,
@@ -339,15 +340,19 @@ def _issue(
         first = island.peers[0]
         if first.id not in old_ids:
             state.history.remember_island(island.name)
-            state.publish("joined", f"{island.name} joined", peer=first.info)
+            state.job.absent.pop(island.name, None)
+            how = "is back" if first.comes_back else "joined"
+            state.publish("joined", f"{island.name} {how}", peer=first.info)
     if members and not state.views.holders:
         source = max(islands, key=lambda island: island.offered_round)  # of equals, the oldest
         state.views.holders = frozenset(peer.id for peer in source.peers.values())
         state.views.state_epoch = epoch
         # An offer's upper 32 bits number the job's last rollback.
         is_safe = 0 < state.job.reached <= source.offered_round & 0xFFFFFFFF
-        state.job.reached = 0
-        if is_safe or (state.job.dormant and state.job.trained):
+        state.job.reached, state.job.absent = 0, {}
+        if is_safe and source.peers[0].comes_back:
+            pass  # Nothing is lost, and nothing is read.
+        elif is_safe or (state.job.dormant and state.job.trained):
             state.job.resuming = True
             text = f"Resuming job '{state.options.job}' from its newest checkpoint"
             state.publish("resuming", text, peer=members[0].info)
@@ -426,7 +431,7 @@ def _form_first_view(state: State) -> None:
             return
         state.forming.next_attempt_s = now_s + BATCH_INTERVAL_S
     islands = clique(candidates(state), state.min_islands)
-    if not islands or not regrouping.can_found(state, islands):
+    if not islands or not regrouping.can_found(state, islands) or awaits_holder(state, islands):
         state.forming.since_s = None
         return
     if state.forming.since_s is None:

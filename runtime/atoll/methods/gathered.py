@@ -95,6 +95,9 @@ class Gather(Exchange[Mean]):
         self._sent = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._gathered = torch.empty_like(self._sent)
 
+    def on_joined(self) -> None:
+        self.feedback.forget()  # The h of an island that comes back is not in the job's H.
+
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:
         shared = self.shared
         while True:

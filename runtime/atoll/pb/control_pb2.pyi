@@ -142,7 +142,7 @@ class ChannelStart(_message.Message):
     def __init__(self, channel: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Register(_message.Message):
-    __slots__ = ("protocol_version", "software_version", "job", "peer_id", "island", "installed_epoch", "shard", "shards")
+    __slots__ = ("protocol_version", "software_version", "job", "peer_id", "island", "installed_epoch", "shard", "shards", "comes_back")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +151,7 @@ class Register(_message.Message):
     INSTALLED_EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    COMES_BACK_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     software_version: str
     job: str
@@ -159,7 +160,8 @@ class Register(_message.Message):
     installed_epoch: int
     shard: int
     shards: int
-    def __init__(self, protocol_version: _Optional[int] = ..., software_version: _Optional[str] = ..., job: _Optional[str] = ..., peer_id: _Optional[bytes] = ..., island: _Optional[str] = ..., installed_epoch: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ...) -> None: ...
+    comes_back: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., software_version: _Optional[str] = ..., job: _Optional[str] = ..., peer_id: _Optional[bytes] = ..., island: _Optional[str] = ..., installed_epoch: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., comes_back: bool = ...) -> None: ...
 
 class Listening(_message.Message):
     __slots__ = ("endpoints",)

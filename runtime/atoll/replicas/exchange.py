@@ -87,6 +87,13 @@ class StepExchange:
         self.step_first_op = op_number if step_first_op is None else step_first_op
         self._begin_step()
 
+    def abandon(self) -> None:
+        """Waits until the ops in flight have failed, after an expulsion."""
+        while self._in_flight:
+            with contextlib.suppress(errors.RuntimeFault):
+                self._in_flight.popleft().wait()
+        self.joiner_note, self.notes, self.memo = None, {}, b""
+
     def launch(self, weight: float) -> None:
         """Starts the op for the next bucket of the current pass."""
         bucket = self.position.todo[len(self._in_flight)]

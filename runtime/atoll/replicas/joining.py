@@ -140,6 +140,12 @@ class Joiner:
                 self._reported_epoch = None
                 self._start_fetch(self._exchange.step_first_op)
 
+    def stop(self) -> None:
+        """Stops fetching the state."""
+        if self._fetch is not None:
+            self._fetch.stop()
+            self._fetch = None
+
     def follow_step(self, step_first_op: int, totals: Totals | None) -> None:
         """Applies or buffers a step that the other replicas have computed."""
         if totals is not None:
@@ -174,8 +180,7 @@ class Joiner:
     def _start_fetch(self, since: int) -> None:
         """Starts fetching a state from op number `since` or later, and buffers steps from there."""
         self._buffer_from_op = since
-        if self._fetch is not None:
-            self._fetch.stop()
+        self.stop()
         self._fetch = StateFetch(
             self._exchange.session.collectives,
             self._tracker,
@@ -218,9 +223,7 @@ class Joiner:
     def _start_from_own_state(self, op_number: int, position: Position) -> None:
         """Finishes the join with this replica's state, or a newer checkpoint, as the job's."""
         exchange = self._exchange
-        if self._fetch is not None:
-            self._fetch.stop()
-            self._fetch = None
+        self.stop()
         self._buffered_steps = []
         if self._reported_epoch is None:
             begin_alone(self._tracker.restore, is_late=op_number > 0)

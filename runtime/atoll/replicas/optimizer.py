@@ -29,7 +29,7 @@ from atoll.rounds.island.vote import Topic
 from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from torch.optim.lr_scheduler import LRScheduler
 
@@ -120,20 +120,9 @@ class FaultTolerantOptimizer:
             is_collective=True,
             is_late=False,
         )
-        self._tracker = self._session.enter(durable, self._steps)
         self._server = StateServer(lambda: self._session.engine)
-        settings = self._session.settings
-        self._joiner = joiner = Joiner(
-            self._tracker, self._exchange, self, timeout_s=settings.form_timeout_s
-        )
-        joiner.enter()
-        self._exchange.serve = self._tracker.serve = self._serve
         self._steps.publish = self._serve_position
-        # Follow the other replicas' steps until this one has both the state and a slot.
-        while not joiner.is_done or self._exchange.slot is None:
-            step_first_op = self._exchange.step_first_op
-            totals = self._exchange.complete(0.0)
-            joiner.follow_step(step_first_op, totals)
+        self._session.comeback.enter(self._join)
         self._session.restore_own(durable)
         self._reducer.begin_training(inner, lambda: bool(self._tracker.missing))
         self._last_hyperparameters = self._hyperparameters()
@@ -154,7 +143,7 @@ class FaultTolerantOptimizer:
         False means that the step must be recomputed: with batch="fixed" a replica's micro-batches
         were lost with it, and in the other modes no replica had gradients. The gradients are then
         cleared and the work is reassigned (`slot`, `slots`, `micro_batches()`); nothing else
-        changes.
+        changes. It also means that this replica was cut off, and has come back at the job's step.
 
         Raises Expelled, SessionClosed, MismatchError, DeadlineExceeded or OpAborted. The parameters
         and the step count are then unchanged. Raises NotFinite after 100 skipped steps in a row.
@@ -162,6 +151,13 @@ class FaultTolerantOptimizer:
         if callable(loss):
             raise errors.MisuseError("step() takes a loss; replicas cannot repeat a closure")
         self._refuse_stepped_scheduler()
+        is_complete = False
+        with self._coming_back():
+            is_complete = self._take_step(loss)
+        self._begin_step()
+        return is_complete
+
+    def _take_step(self, loss: torch.Tensor | float | None) -> bool:
         self._session.between_steps()
         try:
             if is_complete := self._ddp.complete():
@@ -176,7 +172,6 @@ class FaultTolerantOptimizer:
                 f"the gradient was not finite in the last {count} steps, so nothing is learned; "
                 "look at the learning rate, the data and the hardware, and use atoll rollback"
             )
-        self._begin_step()
         return is_complete
 
     @property
@@ -229,6 +224,50 @@ class FaultTolerantOptimizer:
 
     # --- internals --------------------------------------------------------------------------------
 
+    def _join(self) -> int:
+        """Follows the other replicas' steps until this one has both the state and a slot. Returns
+        the job's step."""
+        session, exchange = self._session, self._exchange
+        exchange.serve = lambda: None
+        self._tracker = session.enter(self._state, self._steps)
+        joiner = Joiner(self._tracker, exchange, self, timeout_s=session.comeback.timeout_s)
+        self._joiner = joiner
+        try:
+            joiner.enter()
+            exchange.serve = self._tracker.serve = self._serve
+            while not joiner.is_done or exchange.slot is None:
+                step_first_op = exchange.step_first_op
+                totals = exchange.complete(0.0)
+                joiner.follow_step(step_first_op, totals)
+        except errors.Expelled:
+            joiner.stop()
+            self._drop_step()
+            raise
+        return self._job.round
+
+    @contextlib.contextmanager
+    def _coming_back(self) -> Iterator[None]:
+        """After an outage, drops the running step and joins the job again."""
+        try:
+            yield
+        except errors.Expelled as loss:
+            if not self._session.comeback.may_come_back(loss):
+                raise
+            self._drop_step()
+            self._session.comeback.come_back(loss, self._join)
+            self._session.step_over(self._session.view.epoch)
+            self._reducer.begin_training(self.inner, lambda: bool(self._tracker.missing))
+            self._last_hyperparameters = self._hyperparameters()
+            self._last_epoch = getattr(self._scheduler, "last_epoch", None)
+            self._helm.forget_news()
+            self._steps.begin()
+
+    def _drop_step(self) -> None:
+        self._exchange.abandon()
+        self._server.close()
+        self._steps.is_opening, self._steps.orders = False, ()
+        self._ddp.module.zero_grad()
+
     def _hyperparameters(self) -> list[object]:
         keys = ("lr", "weight_decay", "momentum", "betas")
         return [group.get(key) for group in self.inner.param_groups for key in keys]
@@ -257,9 +296,13 @@ class FaultTolerantOptimizer:
 
     def _begin_step(self) -> None:
         """Serves those that wait for the state, and follows the operators' orders."""
-        self._serve()
-        self._helm.begin_round()
-        self._helm.halt_if_ordered(self._job.round, self._steps.finish, self._serve)
+        comebacks = None
+        while comebacks != self._session.comeback.count:
+            comebacks = self._session.comeback.count
+            with self._coming_back():
+                self._serve()
+                self._helm.begin_round()
+                self._helm.halt_if_ordered(self._job.round, self._steps.finish, self._serve)
         with contextlib.suppress(errors.SessionClosed, errors.Expelled):  # The next step raises it.
             self._steps.orders = self._helm.pending()
 

@@ -13,6 +13,7 @@ the exchange thread if the schedule overlaps exchanges with training.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections import deque
@@ -45,7 +46,7 @@ from atoll.rounds.vectors.outer_device import ExchangeStream
 from atoll.rounds.work import Tally
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     import torch
 
@@ -160,8 +161,7 @@ class Rounds:
         saved.first_settings = shared.course.plan_of(0).changed
         if resume_from is not None:
             saved.resume_from(resume_from)
-        shared.read_checkpoint = self.saved.read_nearby
-        self.session.attach(self, shared, saved)
+        self.session.comeback.enter(self._attach)
         self.exchange.on_joined()
         self.reset_model()
         if self.session.restore_own(saved) and not saved.is_own_ahead:
@@ -177,6 +177,20 @@ class Rounds:
             self.exchange,
             has_exchanged=lambda: self.launched != first or self.staged is not None,
         )
+        self._begin_first_round()
+        shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
+        self.schedule.on_joined()
+
+    def _attach(self) -> int:
+        """Obtains the job's state. Returns a position that the island's processes must share."""
+        shared = self.shared
+        shared.read_checkpoint = self.saved.read_nearby
+        self.session.attach(self, shared, self.saved)
+        return shared.index * self.exchange.is_collective
+
+    def _begin_first_round(self) -> None:
+        shared = self.shared
+        self.launched = shared.index
         self.exchange.prepare()
         self.begin_round(shared.round)
         if shared.course.done.steps:
@@ -184,8 +198,6 @@ class Rounds:
         if self.pilot.stopwatch is not None and self.has_share:
             # After a resume, the ops left over from the last round carry this one's first steps.
             self.tally.record_share(shared.round - 1, True)
-        shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
-        self.schedule.on_joined()
 
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
@@ -200,9 +212,11 @@ class Rounds:
         if stopwatch is not None:
             is_due = self.fragments > 1 or self.tally.steps_in_round >= self.due
             stopwatch.pause(may_wait=is_due or bool(self.in_flight))
-        self.session.between_steps()
-        self.schedule.run(self.tally.steps_in_round)
-        self._halt_if_ordered()
+        with self._coming_back():
+            self.session.comeback.check_in(steps)
+            self.session.between_steps()
+            self.schedule.run(self.tally.steps_in_round)
+            self._halt_if_ordered()
         if stopwatch is not None:
             stopwatch.resume()
 
@@ -360,6 +374,11 @@ class Rounds:
 
     def finish(self) -> None:
         """Ends a run or a pass, with one more round if that is needed, and halts."""
+        while True:
+            with self._coming_back():
+                return self._finish()
+
+    def _finish(self) -> None:
         if self.pilot.wants_round_ended():
             self.end_round()
         self._finished_at = self.tally.steps
@@ -380,7 +399,8 @@ class Rounds:
     def wait_for_ops(self) -> None:
         """Absorbs the ops in flight, in the middle of a run."""
         if self.schedule.overlaps:
-            self.schedule.finish()
+            with self._coming_back():
+                self.schedule.finish()
 
     def absorb_all(self) -> None:
         while self.in_flight:
@@ -449,6 +469,47 @@ class Rounds:
 
     # --- failures ---------------------------------------------------------------------------------
 
+    @contextlib.contextmanager
+    def _coming_back(self) -> Iterator[None]:
+        """Encloses a call from the script. After an outage it drops the island's unsent work, and
+        leaves the engine as a joiner's is after `join`."""
+        try:
+            yield
+        except errors.Expelled as loss:
+            if not self.session.comeback.may_come_back(loss):
+                raise
+            self.schedule.on_expelled()
+            with self.schedule.paused():
+                self._drop_work()
+                self.session.comeback.come_back(loss, self._attach)
+                self.exchange.on_joined()
+                self.reset_model()
+                self._begin_first_round()
+                self.catch_up()
+            self.schedule.on_joined()
+
+    def _drop_work(self) -> None:
+        """Waits until the ops in flight have failed, and forgets the rounds since the last op."""
+        while self.in_flight:
+            op = self.in_flight.popleft()
+            op.staged.is_oldest.set()
+            with contextlib.suppress(errors.RuntimeFault):
+                op.flight.result()
+            self._release(op.staged)
+        if (staged := self.staged) is not None:
+            self._release(staged)
+        self.staged, self.just_synced, self._synced_between_steps = None, False, False
+        self.exchange.finish()
+        self.shared.leave()
+        self.tally.drop_work()
+        self.pilot.forget_rounds()
+        self.helm.forget_news()
+
+    def _release(self, staged: Staged) -> None:
+        if staged.slabs is not None:
+            staged.slabs.end()
+        self.shared.state.give_back(staged.fragment, staged.buffer)
+
     def _wait_for_oldest(self) -> tuple[Staged, Exchanged]:
         oldest = self.in_flight.popleft()
         oldest.staged.is_oldest.set()
@@ -458,6 +519,9 @@ class Rounds:
             return oldest.staged, oldest.flight.result()
         except (errors.MismatchError, errors.OpAborted, errors.DeadlineExceeded):
             self._handle_failed_op(oldest.staged)
+            raise
+        except errors.Expelled:
+            self._release(oldest.staged)
             raise
         finally:
             if waits and not closes(oldest.staged.index, self.fragments):
@@ -602,10 +666,11 @@ class Rounds:
         if answer.claim and answer.claim.streams and self.exchange.why_no_stream:
             raise errors.MisuseError(self.exchange.why_no_stream)
         self._answer, self.tally.given_weight = answer, answer.steering.options.weight
-        if not (self.ledger.roster and self.ledger.roster.is_called):
-            roll_call.call_roll(self.shared, answer)
-            self.schedule.on_extra_op()
-            self.begin_round(self.running)
+        while not (self.ledger.roster and self.ledger.roster.is_called):
+            with self._coming_back():
+                roll_call.call_roll(self.shared, answer)
+                self.schedule.on_extra_op()
+                self.begin_round(self.running)
 
     def begin_share(self, batches: int) -> None:
         """Sets the length of the running round to at most `batches` inner steps."""
@@ -619,12 +684,13 @@ class Rounds:
 
     def end_round(self) -> None:
         """Ends the running round early because this island has run out of data."""
-        if not self.tally.steps:  # A joiner starts no op while the others are paused.
-            self._halt_if_ordered()
-        turn = self.turn
-        self.schedule.run(None)
-        while self._halt_if_ordered() and self.turn == turn:  # see `must_halt`
+        with self._coming_back():
+            if not self.tally.has_stepped:  # A joiner starts no op while the others are paused.
+                self._halt_if_ordered()
+            turn = self.turn
             self.schedule.run(None)
+            while self._halt_if_ordered() and self.turn == turn:  # see `must_halt`
+                self.schedule.run(None)
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""

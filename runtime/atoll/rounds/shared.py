@@ -263,6 +263,13 @@ class SharedOuter(JobState):
         self.state.withdraw()
         self._attachments.unpublish()
 
+    def leave(self) -> None:
+        """Makes the state a joiner's again, which is at best an old version of the job's."""
+        self.unpublish()
+        self.is_model_stale = False
+        if self.kept_sync is not None:
+            self.kept_sync.forget()
+
     def state_dict(self) -> dict[str, Any]:
         held = zip(self.state.tensor_names, self._tensors(self.state.current), strict=True)
         tensors = {name: tensor.to("cpu", copy=True) for name, tensor in held}

@@ -64,7 +64,7 @@ class Tally:
         self._saved: torch.Tensor | None = None
         self.given_weight: float | None = None
         """Replaces the weight of any amount of work."""
-        self.steps = 0
+        self.steps = self._joined_at = 0
         self._samples = 0
         self._tokens = 0
         self._losses = 0
@@ -93,6 +93,18 @@ class Tally:
         mean = self._loss / self._losses if self._losses else math.nan
         self._loss, self._losses = 0.0, 0
         return mean
+
+    def drop_work(self) -> None:
+        """Forgets the work that has not been sent, and the island's data shares."""
+        self._at_exchange = [self.now] * len(self._at_exchange)
+        self._has_share.clear()
+        self._joined_at = self.steps
+        self.take_loss()
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the island has taken a step since it last joined."""
+        return self.steps > self._joined_at
 
     def begin_round(self) -> None:
         self._at_round = self.now

@@ -74,7 +74,7 @@ class Connection(CollectiveCalls):
 
     @property
     def peer_id(self) -> PeerId:
-        """This peer's 16-byte id. A restarted process gets a new one."""
+        """This peer's 16-byte id. A process gets a new one when it comes back after an outage."""
         return self._client.membership().peer
 
     @property
@@ -220,6 +220,11 @@ class Connection(CollectiveCalls):
         if (ended := self._client.membership().ended) is not None:
             raise ended
 
+    @property
+    def is_exiled(self) -> bool:
+        """Whether this island is expelled, and has yet to come back. Used by training methods."""
+        return self._client.membership().exiled is not None
+
     def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None:
         """Registers a callback for ops on `channel` that other islands start first.
 
@@ -231,6 +236,27 @@ class Connection(CollectiveCalls):
 
     def _open(self) -> None:
         """Starts the op registry and the metrics server, once connected. Raises ConfigError."""
+        self._open_ops()
+        if self.settings.metrics_port >= 0:
+            self._metrics = IslandMetrics(
+                job=self.settings.job,
+                island=self.island,
+                read_engine=lambda: self.engine.stats(),
+                read_peers=lambda: self._client.membership(),
+            )
+            port = self._metrics.serve(self.settings, identity_of(self.settings))
+            self.report(metrics_port=port)
+
+    def _reconnect(self, timeout_s: float) -> None:
+        """Registers under a new peer id, with a new engine. Raises the errors of joining."""
+        self._client.renew()
+        self._raw_ops().close()
+        self._entered = False
+        self._client.wait(lambda membership: membership.is_listening, timeout_s)
+        self._open_ops()
+        self._reporter.begin_anew()
+
+    def _open_ops(self) -> None:
         self._collectives = Collectives(
             self.engine,
             op_timeout_s=self.settings.op_timeout_s,
@@ -240,15 +266,6 @@ class Connection(CollectiveCalls):
             observe=self._observe,
             correct=self._client.links_carry if self.settings.probe else None,
         )
-        if self.settings.metrics_port >= 0:
-            self._metrics = IslandMetrics(
-                job=self.settings.job,
-                island=self.island,
-                read_engine=self.engine.stats,
-                read_peers=lambda: self._client.membership(),
-            )
-            port = self._metrics.serve(self.settings, identity_of(self.settings))
-            self.report(metrics_port=port)
 
     def _disconnect(self) -> None:
         self._client.close()
@@ -301,5 +318,6 @@ class Connection(CollectiveCalls):
 
     def _explain(self, fault: errors.AtollError) -> errors.AtollError:
         """Replaces a generic SessionClosed with the error that ended the session."""
-        ended = self._client.membership().ended
+        membership = self._client.membership()
+        ended = membership.ended or membership.exiled
         return ended if isinstance(fault, errors.SessionClosed) and ended is not None else fault

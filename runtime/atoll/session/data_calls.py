@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from atoll.collectives.in_flight import Collectives
     from atoll.config import SessionSettings
+    from atoll.session.comeback import Comeback
     from atoll.session.progress import AttachedMethod
 
 logger = logging.getLogger(__name__)
@@ -59,6 +60,8 @@ class DataHost(StreamSession, SiteSession, Protocol):
     def island(self) -> str: ...
     @property
     def collectives(self) -> Collectives: ...
+    @property
+    def comeback(self) -> Comeback: ...
     def gather_in_island(self, value: int, *, tag: int, channel: int) -> tuple[int, ...]: ...
 
 
@@ -123,7 +126,7 @@ class DataCalls:
         self, session: DataHost, *, leave: Callable[[], None], announce: Callable[[Limits], None]
     ) -> None:
         self._session, self._leave_view, self._announce = session, leave, announce
-        self._cursor = Cursor(gather_of(session, session.shards))
+        self._cursor = Cursor(gather_of(session, session.shards), lambda: session.comeback.count)
         compare = partial(self._compare_with_oldest, fetch_stream_plans, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._leave, compare)
         self._same = SameData(self._cursor.gather, self._content_of_oldest)

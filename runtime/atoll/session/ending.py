@@ -47,7 +47,14 @@ _MAX_STEP_S = 60.0
 class Ending:
     """The end of one session. Thread: the user's, unless stated otherwise."""
 
-    def __init__(self, settings: SessionSettings, island: str, client: Client) -> None:
+    def __init__(
+        self,
+        settings: SessionSettings,
+        island: str,
+        client: Client,
+        is_coming_back: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_coming_back = is_coming_back
         self.last = LastRound(max(1.0, settings.checkpoint_close_s))
         self.has_ended = False
         """Whether the session has ended, so that a round that still commits is stored at once."""
@@ -144,10 +151,9 @@ class Ending:
         store_at_s: float | None = None
         while not self._closing.wait(_POLL_S):
             membership, now_s = self._client.membership(), time.monotonic()
-            if membership.ended is not None and not self.has_ended:
-                self.has_ended = True
-                if self.may_hold_the_last_copy:
-                    self._store()
+            had_ended, self.has_ended = self.has_ended, membership.ended is not None
+            if self.has_ended and not had_ended and self.may_hold_the_last_copy:
+                self._store()
             if membership.draining and store_at_s is None:
                 store_at_s = now_s + _LEAVE_S
             if store_at_s is not None and now_s >= store_at_s:
@@ -184,8 +190,10 @@ class Ending:
             is_elastic=self._is_elastic,
             is_busy=status.is_busy or awaits_own,
             orders=self._orders,
+            is_coming_back=self._is_coming_back(),
         )
-        if status != self._sent or (status.is_busy and now_s - self._sent_s > _REPEAT_S):
+        repeats = status.is_busy or status.is_coming_back
+        if status != self._sent or (repeats and now_s - self._sent_s > _REPEAT_S):
             with contextlib.suppress(OSError):
                 self._socket.send(statuses.encode(status))
                 self._sent, self._sent_s = status, now_s

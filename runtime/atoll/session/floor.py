@@ -47,7 +47,8 @@ class Floor:
             return
 
         def may_go_on(membership: Membership) -> bool:
-            return bool(membership.draining or {*membership.view.ids, *membership.coming} - members)
+            has_newcomer = {*membership.view.ids, *membership.coming} - members
+            return bool(membership.draining or membership.exiled or has_newcomer)
 
         if may_go_on(self._client.membership()):
             return

@@ -14,6 +14,8 @@ from atoll.config import nearest
 from atoll.errors import MisuseError
 from atoll.membership.messages import MAX_NOTICE, Report
 
+_LASTING = ("metrics_port", "regrouping", "tokens", "refused")
+
 
 class Reporter:
     """Holds the current report and passes each update to `send`.
@@ -46,6 +48,12 @@ class Reporter:
             suggestion = nearest(unknown, known)
             hint = f", did you mean '{suggestion}'?" if suggestion else ""
             raise MisuseError(f"a report has no field '{unknown}'{hint}") from None
+
+    def begin_anew(self) -> None:
+        """Forgets what this process has reported of its rounds under an earlier peer id."""
+        with self._lock:
+            self._report = Report(**{name: getattr(self._report, name) for name in _LASTING})
+            self._send(self._report)
 
     def notice(self, kind: str, message: str) -> None:
         """Sends a message for operators, which the coordinator records as an event.

@@ -21,6 +21,7 @@ from atoll.data.journal import Entry, Restart, append
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
 from atoll.membership.messages import CAN_REGROUP, MAX_NOTICE, MAY_REGROUP, Departure
+from atoll.session.comeback import Comeback
 from atoll.session.connection import Connection, island_name
 from atoll.session.data_calls import DataCalls, DataRequest
 from atoll.session.ending import Ending
@@ -106,7 +107,9 @@ class Session(Connection):
             settings, sibling, steps=lambda: 0 if self._method is None else self._method.steps_taken
         )
         self._data = DataCalls(self, leave=self._leave, announce=self._announce)
-        self._ending = Ending(settings, self.island, self._client)
+        self.comeback = Comeback(self, self._client, self._begin_anew)
+        """Takes this process back into the job after an outage. Used by training methods."""
+        self._ending = Ending(settings, self.island, self._client, self.comeback.is_under_way)
         self._checkpoints = IslandCheckpoints(
             settings, self._client.membership, self._ending, self.activity, self._reporter
         )
@@ -153,7 +156,7 @@ class Session(Connection):
             self._client, lambda: self._restore(saved), self._state_fetched
         )
         offer = self._checkpoints.offer(saved)
-        tracker.enter(self.settings.form_timeout_s, self.activity.clock, offer)
+        tracker.enter(self.comeback.timeout_s, self.activity.clock, offer)
         self._method = method
         self._mark_entered()
         return tracker
@@ -443,7 +446,7 @@ class Session(Connection):
         if self.settings.launcher_socket and (ask := getattr(saved, "why_not_small", None)):
             why_not = ask() or self._checkpoints.why_no_restart()
             self._reporter.update(regrouping=why_not[:MAX_NOTICE] or CAN_REGROUP)
-        state.attach(timeout_s=self.settings.form_timeout_s, restore=restore, offer=offer)
+        state.attach(timeout_s=self.comeback.timeout_s, restore=restore, offer=offer)
         self._state = state
         self._checkpoints.begin(self._close_at_exit)
         self._mark_entered()
@@ -459,7 +462,14 @@ class Session(Connection):
             )
         self.report(phase="syncing")
         # The operators' orders precede the first list of peers.
-        self._client.wait(lambda membership: bool(membership.peers), self.settings.form_timeout_s)
+        self._client.wait(lambda membership: bool(membership.peers), self.comeback.timeout_s)
+
+    def _begin_anew(self, timeout_s: float) -> None:
+        """Makes this session a joiner again, which has no state yet."""
+        self._state = self._tracker = None
+        self._has_state = False
+        self._reconnect(timeout_s)
+        self._checkpoints.begin_anew()
 
     def _refuse_idle_workers(self) -> None:
         if self.settings.workers_at is not None:

@@ -70,6 +70,12 @@ class StandaloneClient:
     def holding(self, epoch: int | None = None) -> None:
         pass
 
+    def settle(self) -> None:
+        pass
+
+    def renew(self) -> None:
+        pass
+
     def measure_links(self) -> None:
         pass
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from atoll.errors import AtollError, CannotJoin
 from atoll.membership.events import JobEvent, Snapshot
+from atoll.membership.exile import EXILE_EPOCH
 from atoll.membership.messages import ChangeKind, Departure, PeerId, View
 from atoll.membership.op_numbers import IssuedView
 from atoll.sim.engine import Engine, Op, Result
@@ -138,6 +139,31 @@ class Checks:
             other = self._find(peer)
             if other is not None and other.channel(channel).done <= op.sequence:
                 raise Violation(f"commit: {context} is not done at {_name(peer)}")
+
+
+class ExileChecks:
+    """Watches the engine of an expelled process, whose last view the coordinator has not issued."""
+
+    def __init__(self, job: Checks) -> None:
+        self._job = job
+        self.first_ops: Mapping[int, int] | None = None
+
+    def on_install(
+        self, engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind
+    ) -> None:
+        if view.epoch != EXILE_EPOCH:  # It was on its way to the engine.
+            self._job.on_install(engine, view, first_ops, kind)
+            return
+        check_cut(engine, view, first_ops, kind)
+        self.first_ops = first_ops
+
+    def on_done(self, engine: Engine, channel: int, op: Op) -> None:
+        check_result(engine, channel, op)
+
+    def on_commit(self, engine: Engine, channel: int, op: Op) -> None:
+        """Checks that an op that the program will use is the job's."""
+        if op.result is not None and op.result.epoch != EXILE_EPOCH:
+            self._job.on_commit(engine, channel, op)
 
 
 def check_cut(engine: Engine, view: View, first_ops: Mapping[int, int], kind: ChangeKind) -> None:

@@ -6,11 +6,13 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import CoordinatorOptions, Snapshot, Tick
+from atoll.membership.exile import EXILE_EPOCH
 from atoll.membership.messages import PeerId
-from atoll.sim.checks import Checks
+from atoll.sim.checks import Checks, Violation
 from atoll.sim.engine import Engine
 from atoll.sim.leader import Leader, SimulatedStore
 from atoll.sim.network import Network, Stream
@@ -70,6 +72,9 @@ class SimulatedJob:
         self.islands: dict[str, Incarnation] = {}
         self.wanted: set[str] = set()  # islands that are started again when they die
         self.unreachable: set[str] = set()  # islands that cannot reach the coordinator
+        self.offline: frozenset[str] = frozenset()  # islands that reach nobody
+        self.comes_back = False  # whether programs come back after an expulsion
+        self.restarts = self.comebacks = 0
         self.processes: dict[PeerId, Process] = {}
         self.leader: Leader | None = None
         self.deposed: list[Leader] = []  # former leaders that have not noticed yet
@@ -89,6 +94,7 @@ class SimulatedJob:
         if current is not None and not current.over:
             return
         self.wanted.add(name)
+        self.restarts += current is not None
         number = next(self._incarnations.setdefault(name, itertools.count(1)))
         incarnation = Incarnation(
             number=number, kills=self.world.chance(0.7), to_start=set(range(self.shards))
@@ -98,16 +104,50 @@ class SimulatedJob:
             delay_s = self.world.between(0.0, 0.3) if self.shards > 1 else 0.0
             self.world.after(delay_s, lambda s=shard: self._start_shard(name, incarnation, s))  # type: ignore[misc]
 
-    def _start_shard(self, name: str, incarnation: Incarnation, shard: int) -> None:
+    def _start_shard(
+        self, name: str, incarnation: Incarnation, shard: int, former: Process | None = None
+    ) -> None:
         if shard in incarnation.to_start:
             incarnation.to_start.discard(shard)
-            process = incarnation.shards[shard] = Process(self, name, incarnation.number, shard)
-            self.processes[process.id] = process
+            process = Process(self, name, incarnation.number, shard, former)
+            self.processes[process.id] = incarnation.shards[shard] = process
+
+    def come_back(self, process: Process) -> None:
+        """Renews an exiled island once all its processes are in their last view. Raises Violation
+        unless they have agreed on it."""
+        mates = self.mates(process) or ()
+        exiles = [mate.exile for mate in mates if mate.machine.view.epoch == EXILE_EPOCH]
+        if process not in mates or len(exiles) < self.shards:
+            return
+        ends = [
+            (exile and exile.first_ops, mate.machine.exile and mate.machine.exile.last_step)
+            for exile, mate in zip(exiles, mates, strict=True)
+        ]
+        if any(end != ends[0] for end in ends):
+            raise Violation(f"comeback: the processes of {process.name} give up at {ends}")
+        self.renew(process)
+
+    def renew(self, process: Process) -> None:
+        """Lets a process's island register again, each of its processes under a new peer id."""
+        name, mates = process.machine.island, self.mates(process)
+        if mates is None or process not in mates:
+            process.die()
+            return
+        self.comebacks += 1
+        self.islands[name] = incarnation = Incarnation(
+            number=next(self._incarnations[name]), kills=True, to_start=set(range(self.shards))
+        )
+        for former in mates:
+            former.die(flush=True)
+            start = partial(self._start_shard, name, incarnation, former.machine.shard, former)
+            self.world.after(self.world.between(0.0, 0.05), start)
 
     def on_death(self, process: Process) -> None:
         del self.processes[process.id]
         name = process.machine.island
         incarnation = self.islands[name]
+        if process not in incarnation.shards.values():
+            return  # It comes back.
         if incarnation.kills and not process.machine.left:
             self.world.after(self.world.between(0.0, 0.3), lambda: self._kill(name, incarnation))
         if incarnation.over:
@@ -153,6 +193,8 @@ class SimulatedJob:
         machines = [self.processes[p].machine for p in (one, other) if p in self.processes]
         concerned = any(m.shard == self._separated_shard for m in machines)
         islands = {machine.island for machine in machines}
+        if len(islands) > 1 and islands & self.offline:
+            return False
         return not self.separated or not concerned or islands != self.separated
 
     # --- the coordinators -------------------------------------------------------------------------
@@ -202,7 +244,7 @@ class SimulatedJob:
 
     def connect(self, process: Process) -> Stream | None:
         """Connects to the leader, or to a deposed one that peers still try first."""
-        if process.machine.island in self.unreachable:
+        if process.machine.island in self.unreachable | self.offline:
             return None
         if self.deposed and self.world.chance(0.3):
             return self.world.random.choice(self.deposed).connect(process)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from atoll.membership.messages import (
     CoordinatorMessage,
@@ -45,7 +45,7 @@ class LinkEnd(Protocol):
     def carries(self, one: PeerId, other: PeerId) -> bool: ...
     def on_link_up(self, link: Link) -> None: ...
     def on_link_down(self, peer: PeerId, reason: str) -> None: ...
-    def on_frame(self, link: Link, sender: PeerId, payload: Frame | StateTransfer) -> None: ...
+    def on_frame(self, link: Link, sender: PeerId, payload: Payload) -> None: ...
 
 
 class StateTransfer:
@@ -53,6 +53,16 @@ class StateTransfer:
 
     def __init__(self, op_number: int, digest: str | None) -> None:
         self.op_number, self.digest = op_number, digest
+
+
+class IslandValue(NamedTuple):
+    """One process's value in a gather inside its island."""
+
+    tag: int
+    value: int
+
+
+Payload = Frame | StateTransfer | IslandValue
 
 
 class Link:
@@ -73,7 +83,7 @@ class Link:
     def other(self, peer: PeerId) -> LinkEnd:
         return next(end for peer_id, end in self.ends.items() if peer_id != peer)
 
-    def send(self, sender: PeerId, payload: Frame | StateTransfer) -> None:
+    def send(self, sender: PeerId, payload: Payload) -> None:
         receiver = self.other(sender)
         if sender in self.finished:
             return
@@ -133,7 +143,7 @@ class Link:
 
         end.deliver(bring_up)
 
-    def _hand_over(self, receiver: LinkEnd, sender: PeerId, payload: Frame | StateTransfer) -> None:
+    def _hand_over(self, receiver: LinkEnd, sender: PeerId, payload: Payload) -> None:
         if receiver.id in self.finished:
             return
         if receiver.id not in self.up:  # the link has not come up at this end yet

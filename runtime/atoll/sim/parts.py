@@ -50,6 +50,7 @@ from atoll.membership.peer_events import (
     EngineStarted,
     Expect,
     FenceEngine,
+    GatherInIsland,
     InstallEngine,
     LinkDown,
     LinkUp,
@@ -57,6 +58,7 @@ from atoll.membership.peer_events import (
     PeerAction,
     PeerEnded,
     PeerEvent,
+    PeerExiled,
     Probe,
     Reconnect,
     SendMessage,
@@ -297,7 +299,7 @@ class Node:
                 self._out.append(Exited())
             case Expect(peer=peer):
                 self.wanted.add(peer)
-            case Probe():
+            case Probe() | GatherInIsland() | PeerExiled():  # Its programs never settle.
                 pass
             case _:
                 assert_never(action)

@@ -10,19 +10,24 @@ import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
+from atoll.membership.exile import EXILE_EPOCH
 from atoll.membership.messages import Departure, Endpoint, LinkFigures, PeerId
 from atoll.membership.peer import PeerMachine
 from atoll.membership.peer_events import (
     AppHolding,
     AppLeave,
     AppReady,
+    AppSettled,
+    AppSteps,
     Carry,
     Dial,
     Drop,
+    EngineGathered,
     EngineProbed,
     EngineStarted,
     Expect,
     FenceEngine,
+    GatherInIsland,
     InstallEngine,
     LinkDown,
     LinkUp,
@@ -30,6 +35,7 @@ from atoll.membership.peer_events import (
     PeerAction,
     PeerEnded,
     PeerEvent,
+    PeerExiled,
     Probe,
     Reconnect,
     SendMessage,
@@ -38,9 +44,9 @@ from atoll.membership.peer_events import (
     StreamUp,
     Tick,
 )
-from atoll.sim.checks import make_peer_id
+from atoll.sim.checks import ExileChecks, make_peer_id
 from atoll.sim.engine import Engine, Frame, Op
-from atoll.sim.network import Link, StateTransfer, Stream
+from atoll.sim.network import IslandValue, Link, Payload, StateTransfer, Stream
 from atoll.sim.world import Fifo
 
 if TYPE_CHECKING:
@@ -53,7 +59,10 @@ CHANNELS = (0, 1)
 class Process:
     """One shard of one incarnation of an island."""
 
-    def __init__(self, job: SimulatedJob, name: str, number: int, shard: int) -> None:
+    def __init__(
+        self, job: SimulatedJob, name: str, number: int, shard: int, former: Process | None = None
+    ) -> None:
+        """`former` is the peer whose process comes back as this one."""
         self.job, self.world = job, job.world
         self.id: PeerId = make_peer_id(name, number, shard)
         self.name = self.id.rstrip(b".").decode()
@@ -65,6 +74,10 @@ class Process:
             shard=shard,
             shards=job.shards,
         )
+        if former is not None:
+            self.machine.succeed(former.machine)
+        self.exile: ExileChecks | None = None
+        self._gathers: dict[int, dict[PeerId, int]] = {}  # the values so far, by tag
         self.alive = True
         self.secret = b""
         self._checks = job.checks
@@ -180,14 +193,23 @@ class Process:
             case FenceEngine(attempt=attempt, kind=kind):
                 self._command(lambda: self.engine.fence(attempt, kind))
             case InstallEngine(view=view, first_ops=first_ops, kind=kind, island=island):
-                self._checks.on_told(self.id, view, action.topology)
+                if view.epoch != EXILE_EPOCH:
+                    self._checks.on_told(self.id, view, action.topology)
                 self._command(lambda: self.engine.install(view, first_ops, kind, island))
             case Probe(peer=peer):
                 self._probe(peer)
+            case GatherInIsland(tag=tag, value=value):
+                self._command(lambda: self._gather(IslandValue(tag, value)))
+            case PeerExiled():
+                self.exile = self.engine.watcher = ExileChecks(self._checks)
+                self._command(lambda: self.feed(AppSteps(steps=self.op_number)))
             case PeerEnded(error=error):
                 if self.secret == self.job.secret:  # otherwise its job was lost with the store
                     self._checks.on_ended(self.id, self.machine.view, error)
-                self.world.after(0.001, self.die)
+                if self.job.comes_back and self.machine.was_cut_off and not self.machine.is_settled:
+                    self.world.after(0.001, lambda: self.job.renew(self))
+                else:
+                    self.world.after(0.001, self.die)
             case _:
                 assert_never(action)
 
@@ -195,7 +217,7 @@ class Process:
         self._to_engine.push(lambda: self.deliver(action))
 
     def _connect(self) -> None:
-        if self.machine.ended is not None or self.machine.left:
+        if self.machine.ended is not None or self.machine.exile or self.machine.left:
             return
         self.stream = self.job.connect(self)
         if self.stream is None:
@@ -273,20 +295,37 @@ class Process:
         if link is not None:
             link.send(self.id, frame)
 
-    def on_frame(self, link: Link, sender: PeerId, payload: Frame | StateTransfer) -> None:
+    def on_frame(self, link: Link, sender: PeerId, payload: Payload) -> None:
         if isinstance(payload, Frame):
             self.engine.deliver(sender, payload)
+        elif isinstance(payload, IslandValue):
+            self._take_value(sender, payload)
         elif payload.digest is None:
             if self.confirmed and self.op_number == payload.op_number and self.state is not None:
                 link.send(self.id, StateTransfer(payload.op_number, self.state))
         else:
             self._receive_state(payload.op_number, payload.digest)
 
+    def _gather(self, own: IslandValue) -> None:
+        for peer in self.engine.island:
+            if peer in self.links:
+                self.links[peer].send(self.id, own)
+        self._take_value(self.id, own)
+
+    def _take_value(self, sender: PeerId, sent: IslandValue) -> None:
+        values, island = self._gathers.setdefault(sent.tag, {}), self.engine.island or (self.id,)
+        values[sender] = sent.value
+        if len(values) == len(island):
+            self.feed(EngineGathered(values=tuple(values[peer] for peer in island)))
+
     # --- the program ------------------------------------------------------------------------------
 
     def _program(self) -> None:
         machine = self.machine
         if not self.alive or machine.ended is not None:
+            return
+        if machine.exile is not None:
+            self.world.after(0.001, lambda: self.deliver(lambda: self.job.come_back(self)))
             return
         if machine.left:
             self.world.after(0.002, lambda: self.die(flush=True))
@@ -303,6 +342,8 @@ class Process:
         if not self._is_confirmed_holder():
             self._request_state()
             return
+        if self.job.comes_back and not machine.is_settled:
+            self.feed(AppSettled())
         for number in CHANNELS:
             if number not in self._busy and not self.leaving:
                 self._busy.add(number)

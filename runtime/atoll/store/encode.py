@@ -41,6 +41,7 @@ def to_json(snapshot: Snapshot) -> str:
             and [snapshot.regrouped.round, *snapshot.regrouped.islands],
             "orders": snapshot.orders.to_json(),
             "revoked": dict(snapshot.revoked),
+            "barred": sorted(snapshot.barred),
             "relayed": [[r.one.hex(), r.other.hex(), r.relay.hex()] for r in snapshot.relayed],
         }
     )
@@ -102,6 +103,7 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
             for token, (expires_s, key) in data.get("used_tokens", {}).items()
         },
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
+        barred=frozenset(map(str, data.get("barred", ()))),
         regrouped=_decode_regrouped(*data["regrouped"]) if data.get("regrouped") else None,
         orders=Orders.from_json(data.get("orders", "[]")),
         relayed=tuple(_decode_relayed(*entry) for entry in data.get("relayed", ())),

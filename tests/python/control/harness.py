@@ -14,7 +14,7 @@ from atoll import _core
 from atoll.control.client import ControlClient
 from atoll.control.server import CoordinatorServer
 from atoll.control.server_options import ServerOptions
-from atoll.membership.events import CoordinatorOptions
+from atoll.membership.events import CoordinatorOptions, KillRequested
 from atoll.membership.messages import Departure
 from atoll.trust.identity import Identity
 
@@ -71,6 +71,11 @@ class Coordinator:
 
         assert self._loop is not None
         return asyncio.run_coroutine_threadsafe(answer(), self._loop).result(TIMEOUT_S)
+
+    def expel(self, island: str, *, is_final: bool = False) -> None:
+        """Expels an island as if it had been silent, or else as `atoll kill` does."""
+        order = KillRequested(island=island, message="the test says so", restart=not is_final)
+        self.ask(lambda server: server._term.post(order))
 
     def kinds(self) -> list[str]:
         return [event.kind for event in self.ask(lambda server: server.machine.events(0))]

@@ -5,6 +5,7 @@ import os
 import signal
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import gateway_script
 import numpy as np
@@ -76,6 +77,22 @@ def address_of(job):
 
 def assert_same_bits(one, other):
     torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+def test_a_gateway_comes_back_with_its_workers(tmp_path):
+    each = f"""
+if name == "island-1" and len(losses) == 6:
+    sys.path.append({str(Path(launched.__file__).parent)!r})
+    __import__("outages").lose_the_coordinator(session)
+time.sleep(0.3 * (session.size == 1))
+"""
+    words = "--elastic --islands 2 --workers 2 --max-restarts 0"
+    with start(tmp_path, words, **DILOCO, samples=400, limit={"epochs": 1}, each=each) as job:
+        first, second = results_of(job)
+    assert [one["island"] for one in job.events("joined")].count("island-1") == 2
+    assert len(second["losses"]) > 8
+    assert_same_bits(first["shared"], second["shared"])
+    assert "400 used, none twice in a pass; none lost" in command("audit", job.folder)
 
 
 def test_two_islands_lose_workers_and_then_one_of_them(tmp_path):

@@ -164,6 +164,9 @@ class Job:
             time.sleep(0.005)
         return joiner
 
+    def expel(self, name: str, *, is_final: bool = False) -> None:
+        self._coordinator.expel(name, is_final=is_final)
+
     def wait(self) -> None:
         """Waits for all islands to finish, and raises the first error of any."""
         for island in self.islands:  # The list grows while islands join.
@@ -239,14 +242,14 @@ class Job:
 
     def _watch(self, island: Island, session: Session) -> None:
         """Records the states that the island publishes and the rounds that it reports."""
-        engine, over, ready = session.engine, session.round_over, session._client.ready
+        client, over, ready = session._client, session.round_over, session._client.ready
 
         class Watched:
             def __getattr__(self, name: str) -> Any:
-                return getattr(engine, name)
+                return getattr(client.engine, name)
 
             def publish(self, op_number: int, buffers: Any, keep: Any, *more: Any) -> None:
-                engine.publish(op_number, buffers, keep, *more)
+                client.engine.publish(op_number, buffers, keep, *more)
                 self.note(op_number, buffers[0][0])
 
             def note(self, op_number: int, manifest: Any) -> None:
@@ -257,7 +260,7 @@ class Job:
             island.contributed.append((fields["round_"], fields["contributed"]))
             if fields["healed"]:
                 island.healed.append(fields["healed"])
-            stats = engine.stats()
+            stats = client.engine.stats()
             sent = sum(link.sent_bytes for link in stats.links) - stats.donated_bytes
             island.sent[fields["round_"]] = sent
             over(**fields)

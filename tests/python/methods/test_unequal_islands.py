@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from collections import Counter, defaultdict
+from functools import partial
 from pathlib import Path
 
 import harness
@@ -36,11 +37,12 @@ class Sites:
 
     def __init__(self, folder, stack):
         self.folder, self._stack, self._started = folder, stack, 0
-        self.islands = {}
+        self.islands, self.coordinators = {}, []
         folder.mkdir()
 
     def job(self, islands, groups, settings=None, **job):
         coordinator = harness.Coordinator(min_islands=islands, form_settle_s=0.0, **PATIENT)
+        self.coordinators.append(coordinator)
         address = f"127.0.0.1:{self._stack.enter_context(coordinator).port}"
         own = {"coordinator": address, "job": "reef", "log_dir": str(self.folder)}
         own |= {"silence_s": 60.0, **({"shard_groups": groups} if groups else {})}
@@ -153,6 +155,32 @@ def test_every_sample_is_used_once_and_shares_follow_the_processes(sites):
     for island, size in (("a", LARGE), ("b", SMALL)):
         first = done.records("samples", job=0, island=island, running=0)
         assert [len(one["samples"]) for one in first] == [BATCH] * STEPS * size
+
+
+@pytest.mark.parametrize("sizes", [[2, 2], [2, 1]])
+def test_the_processes_of_an_expelled_island_come_back_together(sites, sizes):
+    """The expulsions come at any moment, while the processes wait for each other in DDP or FSDP."""
+    data = {"rounds": 24, "outages": [5, 14]}
+    quorum = {**STREAMING, "options": {**STREAMING["options"], "quorum": 1}}
+    jobs = [
+        {"inside": "ddp", "data": data, **METHODS[-1]},
+        {"inside": "fsdp", "data": data | {"stream": True}, **quorum},
+        {"inside": "fsdp", "data": data, "options": {"straggler_s": 0.1}},
+        {"inside": "apart", "data": data, "method": "NoLoCo", "options": {"codec": "int8"}},
+    ][: 2 * sizes[1]]
+    here = sites()
+    jobs = [here.job(2, sizes[0], {"log_dir": None}, **job) for job in jobs]
+    for island, size in zip("ab", sizes, strict=True):
+        here.start(island, size, *jobs)
+    for number, coordinator in enumerate(here.coordinators):
+        for step in data["outages"]:
+            here.until(partial(here.records, "outage", job=number, outage=step))
+            coordinator.expel("b")
+    here.finish()
+    for number in range(len(jobs)):
+        comebacks = [one["comebacks"] for one in here.records("comebacks", job=number, island="b")]
+        assert comebacks == [2] * sizes[1], here.logs()
+        assert len({one["shared"] for one in here.records("shared", job=number)}) == 1
 
 
 @pytest.mark.parametrize(("inside", "sizes"), [("ddp", SIZES[0]), ("fsdp", SIZES[-1])])

@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -59,7 +60,10 @@ def without_data(session, outer, model, rounds, diverges):
     outer.finish()
 
 
-def with_data(session, outer, model, steps, record, stream=False, half_open=False, **limits):
+def with_data(
+    session, outer, model, steps, record, stream=False, half_open=False, outages=(), **limits
+):
+    """Island b asks to be expelled after the steps in `outages`, and a is slow without it."""
     if half_open and session.island == "b":
         usual = batches.open_ledger
 
@@ -82,6 +86,10 @@ def with_data(session, outer, model, steps, record, stream=False, half_open=Fals
         for step in steps:
             step()
         outer.step(loss)
+        if outages:
+            time.sleep(0.3 if session.size == 1 else 0.03)
+        if outer.steps_taken in outages and (session.island, session.shard) == ("b", 0):
+            record(outage=outer.steps_taken)
         if outer.just_synced:
             rate = outer.inner.param_groups[0]["lr"]
             record(round=outer.round, digest=digest(model.parameters()), size=session.size, lr=rate)
@@ -128,6 +136,7 @@ def run_job(
             with_data(session, outer, wrapped, steps, record, **data)
         with outer.shared_weights():
             shared = digest(plain.state_dict().values())
+        record(comebacks=session.comeback.count)
         record(shared=shared, own=digest(plain.state_dict().values()))
 
 

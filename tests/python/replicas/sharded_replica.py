@@ -1,6 +1,7 @@
 """One of the two processes of a replica that FSDP2 shards.
 
     sharded_replica.py FOLDER           under the launcher: trains STEPS steps and saves the model
+    sharded_replica.py FOLDER outage    under the launcher: island-1 is expelled; logs each step
     sharded_replica.py FOLDER DIE_AT    with ATOLL_*, RANK and WORLD_SIZE set: logs each step
 
 Both processes kill themselves in step DIE_AT (-1 for never). The other replicas exit AFTER steps
@@ -13,6 +14,7 @@ import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +25,9 @@ from torch import Tensor, nn
 import atoll
 import atoll.distributed
 from atoll.state.manifest import bytes_of, digest
+
+sys.path.append(str(Path(__file__).parents[1]))
+from outages import lose_the_coordinator
 
 DEVICE = os.environ.get("WORKER_DEVICE", "cpu")
 BACKEND = "gloo" if DEVICE == "cpu" else "atoll"
@@ -93,6 +98,26 @@ def train_with_churn(folder: Path, island: str, die_at: int) -> None:
     dist.destroy_process_group()
 
 
+def train_through_an_outage(folder: Path, island: str) -> None:
+    dist.init_process_group(BACKEND)
+    rank, size = dist.get_rank(), dist.get_world_size()
+    trained = sharded_model(size)
+    with atoll.join() as session, (folder / f"{island}.{rank}").open("w") as out:
+        ddp = atoll.FaultTolerantDDP(session, trained)
+        optimizer = atoll.FaultTolerantOptimizer(ddp, inner_of(trained), max_norm=1.0)
+        for step in ddp.steps(5 * STEPS):
+            if (island, rank, step, session.comeback.count) == ("island-1", 1, 3, 0):
+                lose_the_coordinator(session)
+            time.sleep(0.2 * (ddp.slots == 1))
+            optimizer.zero_grad()
+            ddp(batch_of(step, ddp.slot).chunk(size)[rank]).square().mean().backward()
+            optimizer.step()
+            whole = torch.cat([p.reshape(-1) for p in full_parameters(trained).values()])
+            line = {"step": ddp.step, "slots": ddp.slots, "digest": digest(bytes_of(whole))}
+            print(json.dumps(line), file=out)
+    dist.destroy_process_group()
+
+
 def main() -> None:
     import pytest
 
@@ -117,7 +142,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 2:
+    if sys.argv[2:] == ["outage"]:
+        train_through_an_outage(Path(sys.argv[1]), os.environ["ATOLL_ISLAND"])
+    elif len(sys.argv) > 2:
         train_with_churn(Path(sys.argv[1]), os.environ["ATOLL_ISLAND"], int(sys.argv[2]))
     else:
         main()

@@ -90,6 +90,18 @@ def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, p
 
 
 @pytest.mark.parametrize(
+    ("library", "processes"), [("huggingface", 2), ("lightning", 1), ("accelerate", 1)]
+)
+def test_a_trainer_comes_back_in_place(tmp_path, library, processes):
+    flags, plan = f"--nproc-per-node={processes} --max-restarts=0", {**KILL, "signal": 0}
+    outcome = Outcome(tmp_path, library, flags=flags, rows=[160], epochs=2, **plan)
+    assert outcome.step
+    assert len({one["peer"] for one in outcome.counted}) == 3 * processes
+    outcome.check_passes(160, passes=2)
+    outcome.check_schedule()
+
+
+@pytest.mark.parametrize(
     ("library", "processes"), [("huggingface", 1), ("lightning", 2), ("torchtitan", 2)]
 )
 def test_islands_divide_a_stream_through_a_kill(tmp_path, library, processes):

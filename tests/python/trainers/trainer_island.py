@@ -19,6 +19,9 @@ from torch.utils.data import DataLoader
 
 import atoll
 
+sys.path.append(str(Path(__file__).parents[1]))
+from outages import lose_the_coordinator
+
 VOCABULARY, BATCH, RATE = 256, 4, 0.01
 
 
@@ -38,6 +41,7 @@ class Plan:
     dies_at: list = field(default_factory=lambda: [0, 0])
     """Each island's first process gets `signal` in this step."""
     signal: int = signal.SIGKILL
+    """With 0 it is expelled instead."""
     returns_at: int = 0
     """Island 0 waits in this step for the other."""
     stops_at: int = 0
@@ -79,7 +83,7 @@ class Run:
         step=rounds.steps_done,
                    samples=tokens[:, 0].tolist(), rate=rate / RATE)  # fmt: skip
         if step == plan.dies_at[self.island] and not (session.settings.restart or self.rank):
-            os.kill(os.getpid(), plan.signal)
+            os.kill(os.getpid(), plan.signal) if plan.signal else lose_the_coordinator(session)
         while step == plan.returns_at and not (self.island or session.size > 1):
             time.sleep(0.02)
         return self.island == 1 and step == plan.stops_at

@@ -42,7 +42,7 @@ class StreamSource(DataSource):
     plans: Plans
     before: Plans
     """The plans of the previous stream that this script read."""
-    peer: bytes
+    peer: Callable[[], bytes]
     collate: Callable[[Any], Any]
 
     def begin(self) -> None:
@@ -61,7 +61,6 @@ class StreamSource(DataSource):
         return round_batches(self, slice(None))
 
     def finish(self) -> None:
-        self.method.finish()
         self.method.stream.get_memo = bytes
         self.reader.close()
 
@@ -148,7 +147,7 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
         method.end_round()
         return
     cursor.begin(turn)
-    reader.begin(turn, source.peer, method.stream.sources[own], method.round)
+    reader.begin(turn, source.peer(), method.stream.sources[own], method.round)
     reader.most_steps = steps
     method.begin_share(steps)
     while reader.steps < steps:

@@ -90,7 +90,7 @@ class StreamCalls:
             cursor=self._cursor,
             plans=plans,
             before=before,
-            peer=self._session.peer_id,
+            peer=lambda: self._session.peer_id,
             collate=collate,
             is_leaving=lambda: self._session.leaving,
             leave=self._leave,

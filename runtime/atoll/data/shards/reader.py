@@ -69,7 +69,7 @@ class StreamReader:
         self._max_bytes_with_states = min(self._max_memo_bytes, _MAX_STATE_BYTES // len(set(parts)))
         self._used: list[list[ShardPiece]] = [[] for _ in sources]
         self._unsettled: dict[int, memos.PiecesBySource] = {}
-        self._turn = -1
+        self._turn, self._peer = -1, b""
         self._fewest = self.plan.accumulate
         self.is_closed = False
         self.steps = 0
@@ -95,6 +95,8 @@ class StreamReader:
         # The pass would never end if this island refused a step that the job's plan allows.
         self._fewest = min(self.plan.accumulate, (ledgers[0].plan or self.plan).accumulate)
         self._used = [[] for _ in self._feeds]
+        if peer != self._peer:  # What it had read before an outage is unread again.
+            self._peer, self._unsettled = peer, {}
         self._unsettled = {at: read for at, read in self._unsettled.items() if at >= settled}
         for index, (feed, ledger) in enumerate(zip(self._feeds, ledgers, strict=True)):
             items: tuple[Item, ...] = ledger.items_of(peer, self.part.index)

@@ -122,8 +122,12 @@ class SiteBatches:
         wait_s = 0.0 if limits.epochs is None else steering.options.wait_s
         source.begin()
         method.answer(Answer(steering=steering, claim=claim))
+        claimed_at = source.cursor.comebacks()
         while True:
             is_done = limits.counts_work and method.has_reached_limit()
+            if claimed_at != source.cursor.comebacks():
+                method.answer(Answer(steering=steering, claim=claim))
+                claimed_at = source.cursor.comebacks()
             if not (
                 is_done or steering.stops or limits.reached(method.running, method.ledger.epoch)
             ):
@@ -131,7 +135,9 @@ class SiteBatches:
             turn = _Turn(*first_value(astuple(self._look(method, claim, wait_s)), gather))
             is_done = is_done or turn.is_stopped or limits.reached(method.running, turn.epoch)
             if any(gather(Topic.SHARE, source.is_leaving())) or is_done:
-                break
+                if source.end(has_reached_limit=is_done):
+                    return
+                continue
             unknown = claim if turn.site is None else None
             method.answer(Answer(steering=steering, claim=unknown, given_up=tuple(turn.given_up)))
             if steering.marks_rounds:
@@ -143,7 +149,6 @@ class SiteBatches:
                 method.end_round()
             else:
                 yield from self._round_batches(method, source, claim, turn)
-        source.end(has_reached_limit=is_done)
 
     def _look(self, method: SiteMethod, claim: Claim, wait_s: float) -> _Turn:
         ledger, peer = method.ledger, self._session.peer_id

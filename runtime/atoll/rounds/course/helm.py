@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 _ORDERS_PER_ROUND = 4
 _POLL_S = 0.1
+_EXILED = 4
 
 
 class Helm:
@@ -70,6 +71,10 @@ class Helm:
             self._halted = max((order.number for order in past), default=0)
         self._tell()
 
+    def forget_news(self) -> None:
+        """Makes the next round begin like a joiner's first."""
+        self._news = self._halted = None
+
     def halts_due(self, running: int) -> list[int]:
         """Returns the numbers of the orders to halt before any op of round `running`."""
         halted, log = self._halted or 0, self._shared.course.log
@@ -100,7 +105,10 @@ class Helm:
         session = self._session
         session.check_alive()
         own = session.leaving << 1 | (session.orders.pause in halts)
-        return max(self._shared.island.gather(Topic.ORDERS, own)) == 1
+        flags = self._shared.island.gather(Topic.ORDERS, _EXILED if session.is_exiled else own)
+        if min(flags) == _EXILED:
+            session.comeback.check_in()
+        return _EXILED in flags or max(flags) == 1
 
     def _tell(self) -> None:
         course = self._pilot.course

@@ -68,6 +68,10 @@ class Pilot:
         self._entered = {at: steps for at, steps in self._entered.items() if at >= self._round}
         self._entered.setdefault(running, self._tally.steps)
 
+    def forget_rounds(self) -> None:
+        """Forgets this island's part in the open rounds, which an outage has ended."""
+        self._entered, self._has_unsent_work = {}, False
+
     @property
     def course(self) -> state.Course:
         return self._course

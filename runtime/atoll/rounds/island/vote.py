@@ -61,6 +61,7 @@ class IslandVote:
         """`channel` is the method's channel, which keeps the methods of one session apart."""
         self._session, self._channel = session, channel
         self._sequence: Counter[Topic] = Counter()
+        self._peer = b""  # the id under which `_sequence` has counted
         self.is_alone = session.shards == 1
 
     def gather(self, topic: Topic, value: int) -> tuple[int, ...]:
@@ -94,6 +95,8 @@ class IslandVote:
 
     def begin_gather(self, topic: Topic, value: int) -> Handle[None]:
         """Starts a `gather` without waiting. The values are the `notes` of its outcome."""
+        if self._peer != (peer := self._session.peer_id):
+            self._peer, self._sequence = peer, Counter()
         self._sequence[topic] += 1
         tag = self._sequence[topic] * _MAX_TOPICS + topic
         return self._session.begin_gather_in_island(value, tag=tag, channel=self._channel)

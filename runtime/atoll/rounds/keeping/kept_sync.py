@@ -99,6 +99,10 @@ class KeptSync:
         self._captured = (*self._captured[1 - RESERVED_PLACES :], kept)
         self._attachments.put(round_ % RESERVED_PLACES, kept.values(), kept.data)
 
+    def forget(self) -> None:
+        """Has the objects loaded from the job again, which has gone on without this island."""
+        self._missing, self._is_second_try, self._latest = self._keep.names, False, None
+
     def mark_loaded(self) -> None:
         """Records that all objects already hold the job's state, so none is fetched."""
         self._missing = ()

@@ -114,6 +114,13 @@ class QuorumRounds(Schedule):
         if self.rounds.has_data:
             self._start_watcher()
 
+    def on_expelled(self) -> None:
+        with self._lock:
+            self._begin_turn()
+            self._moment += 1
+            self._stop_watcher()
+            self._steps_at_launch, self._is_model_stale = self._steps, False
+
     def on_extra_op(self) -> None:
         with self._changed:
             self._attendance.skip_to(self.rounds.op_number)
@@ -259,10 +266,7 @@ class QuorumRounds(Schedule):
         with self._lock:
             self._begin_turn()
             self._moment += 1
-            self._stepped_s = 0.0
-            with self._changed:
-                self._watcher = None
-                self._changed.notify_all()
+            self._stop_watcher()
             self._catch_up()
             if rounds.staged is not None:
                 self._execute(Action.LAUNCH)
@@ -296,6 +300,8 @@ class QuorumRounds(Schedule):
                 self._perform(Action.ABSORB_MID_STEP)
             except (errors.DeadlineExceeded, errors.OpAborted) as error:
                 logger.warning("an exchange that this island was late for failed: %s", error)
+            except errors.Expelled:  # The user's thread learns of it at its next step.
+                self._stop_watcher()
 
     def _perform(self, action: Action) -> None:
         """Records an action and executes it."""
@@ -373,6 +379,12 @@ class QuorumRounds(Schedule):
                     target=self._run_watcher, name="atoll-quorum", daemon=True
                 )
                 self._watcher.start()
+
+    def _stop_watcher(self) -> None:
+        self._stepped_s = 0.0
+        with self._changed:
+            self._watcher = None
+            self._changed.notify_all()
 
     def _run_watcher(self) -> None:
         while (op := self._wait_until_overdue()) is not None:

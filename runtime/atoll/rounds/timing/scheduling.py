@@ -14,7 +14,7 @@ from collections import deque
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from atoll.errors import MisuseError
+from atoll.errors import Expelled, MisuseError
 from atoll.rounds import schedule
 from atoll.rounds.course.settings import Adjustable, Settings
 from atoll.rounds.island.vote import Topic
@@ -89,6 +89,9 @@ class Schedule(Adjustable, ABC):
     def on_joined(self) -> None:
         """Called once the island is a member and has begun its first round."""
 
+    def on_expelled(self) -> None:
+        """Stops the schedule's threads, in all processes alike. `on_joined` may follow."""
+
     def on_training(self) -> None:
         """Called with every batch, so only once the island has opened its data."""
 
@@ -144,13 +147,24 @@ class Blocking(Schedule):
             return
         rounds = self.rounds
         with self._lock:
-            while self._proxy is not None and self._proxy.is_voted_late(rounds.launched):
-                self._exchange_as_straggler(rounds.launched)
+            self._follow_votes()
             rounds.stage(self._anchor)
             rounds.launch()
             rounds.absorb()
             self._anchor = self._lease = None
             rounds.begin_round(rounds.running + 1)
+
+    def _follow_votes(self) -> None:
+        while self._proxy is not None and self._proxy.is_voted_late(self.rounds.launched):
+            self._exchange_as_straggler(self.rounds.launched)
+
+    def on_expelled(self) -> None:
+        with self._lock:
+            self._follow_votes()
+            self.finish()
+            self._anchor = self._lease = None
+            self._is_training = False
+            self.open(self.rounds)  # The new proxy has voted on no op.
 
     def open(self, rounds: Controls) -> None:
         super().open(rounds)
@@ -198,7 +212,10 @@ class Blocking(Schedule):
             if self._anchor is None:
                 self._anchor, self._lease = rounds.lease_anchor()
             rounds.launch()
-            rounds.absorb(mid_step=True)
+            try:
+                rounds.absorb(mid_step=True)
+            except Expelled:  # The user's thread learns of it at its next step.
+                return None
             return rounds.launched
 
 
