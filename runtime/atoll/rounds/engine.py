@@ -350,7 +350,8 @@ class Rounds:
                 delta_norm=self.screen.norm,
                 agreement=self.screen.agreement,
             )
-            self.just_synced = not mid_step
+            if not mid_step:  # Otherwise the script may be reading it.
+                self.just_synced = True
         if self.in_flight:
             self.in_flight[0].staged.is_oldest.set()
         self.exchange.prepare()
