@@ -31,6 +31,8 @@ class EmbeddedCoordinator:
     """Directory of the job's certificate authority. If set, clients need certificates."""
     insecure: bool = False
     busy_s: float = BUSY_S
+    islands: frozenset[str] = frozenset()
+    """The islands that run on this machine, under this launcher."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +65,7 @@ async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoor
             coordinator=job_options(wanted.job, wanted.min_islands, wanted.busy_s),
             listen=wanted.listen,
             store=open_store(wanted.store, job=wanted.job),
+            own_islands=wanted.islands,
             **_tls_options(wanted.authority),
         )
     )

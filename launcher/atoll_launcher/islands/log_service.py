@@ -134,9 +134,11 @@ class LogService:
         """Sends log parts and changed reports. A stream allows only one writer at a time."""
         last_sent = self._build_report()
         while True:
+            message = pb.LauncherMessage()  # It shows the coordinator that its line works.
             with contextlib.suppress(TimeoutError):
                 part = await asyncio.wait_for(self._parts.get(), REPORT_INTERVAL_S)
-                await call.write(pb.LauncherMessage(part=part))
+                message = pb.LauncherMessage(part=part)
+            await call.write(message)
             if (news := self._build_report()) != last_sent:
                 last_sent = news
                 await call.write(pb.LauncherMessage(news=news))

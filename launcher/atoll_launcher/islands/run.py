@@ -221,6 +221,7 @@ async def _coordinator(
     """Starts an embedded coordinator, or contacts the one given with --join."""
     if request.join is None:
         name = settings.job or preflight.job_name(request.script + ".py" * request.is_module)
+        islands = [f"island-{number}" for number in range(settings.islands)]
         coordinator = EmbeddedCoordinator(
             job=name,
             listen=settings.listen,
@@ -230,6 +231,7 @@ async def _coordinator(
             authority=settings.authority,
             insecure=settings.insecure,
             busy_s=request.settings.session.value.busy_s,
+            islands=frozenset(islands),
         )
         async with run_embedded(coordinator) as running:
             yield JobContact(
@@ -240,7 +242,7 @@ async def _coordinator(
                     listen=settings.listen,
                     advertised=request.settings.session.value.advertise_host,
                 ),
-                islands=[f"island-{number}" for number in range(settings.islands)],
+                islands=islands,
                 metrics_port=running.metrics_port,
                 history=PastEvents(),
             )

@@ -48,6 +48,11 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 8_000),
+    # A launcher keeps its channel, and gRPC's pauses between attempts would grow to two minutes.
+    # Its "minimum" is how long one attempt may take, in which the kernel's own pauses grow.
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    ("grpc.min_reconnect_backoff_ms", 7_000),
     # Each attempt opens a fresh connection; the peer's machine decides when to retry.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),

@@ -12,7 +12,6 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote
 
 import grpc
 
@@ -85,13 +84,13 @@ class Diagnosis:
             payload=bytes(request.reply_bytes),
             unix_s=time.time(),
             software_version=__version__,
-            seen=self._caller_host(context),
+            seen=self._trust.caller_host(context),
         )
 
     async def _dial_back(self, request: pb.DialBackRequest, context: Any) -> pb.DialBackReply:
         """Dials only the caller's own address, so that a caller cannot direct it elsewhere."""
         await self._trust.require(context, *Role)
-        host = self._caller_host(context)
+        host = self._trust.caller_host(context)
         if not host or len(request.ports) > MAX_PORTS or max(request.ports, default=0) > 65535:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{MAX_PORTS} ports at most")
         if self._dials.locked():
@@ -99,14 +98,6 @@ class Diagnosis:
         async with self._dials:
             problems = await asyncio.gather(*(_try_connect(host, port) for port in request.ports))
         return pb.DialBackReply(problems=problems, seen=host)
-
-    def _caller_host(self, context: Any) -> str:
-        """Returns the caller's address, without a port."""
-        caller = self._trust.caller(context)
-        if caller is not None:
-            return caller.address
-        kind, _, rest = unquote(context.peer()).partition(":")
-        return rest.rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else ""
 
 
 async def _try_connect(host: str, port: int) -> str:

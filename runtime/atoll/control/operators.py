@@ -24,13 +24,15 @@ from atoll.control.convert_health import MAX_TROUBLES, supervised_from_pb
 from atoll.control.fields import MalformedMessage
 from atoll.control.rollback_call import Rollbacks
 from atoll.control.steer_call import steer
+from atoll.control.whereabouts import is_own_address
 from atoll.errors import MisuseError
 from atoll.membership.absences import REMOVED
-from atoll.membership.events import DrainRequested, KillRequested
+from atoll.membership.events import DrainRequested, KillRequested, LauncherHeard
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
 
 if TYPE_CHECKING:
+    from atoll.control.server_options import ServerOptions
     from atoll.control.term import Term
     from atoll.control.trust_calls import AccessControl
     from atoll.watching.facts import SupervisedIsland
@@ -71,12 +73,17 @@ class Operators:
     """Handlers of the Drain, Kill, Steer, Supervise and Logs calls."""
 
     def __init__(
-        self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]], health: Health
+        self,
+        trust: AccessControl,
+        leading: Callable[[Any], Awaitable[Term]],
+        health: Health,
+        options: ServerOptions,
     ) -> None:
         """Takes `leading`, which returns the current term or aborts the call on a standby.
         Launchers' reports go to `health`."""
         self._trust = trust
         self._health = health
+        self._options = options
         self.rollbacks = Rollbacks(health, self._restart_all)
         self._term_or_abort = leading
         self._launchers: set[_Launcher] = set()
@@ -192,11 +199,11 @@ class Operators:
 
     async def _supervise(self, _requests: Any, context: Any) -> None:
         await self._trust.require(context, *Role)
-        await self._term_or_abort(context)
+        term = await self._term_or_abort(context)
         launcher = await self._accept_launcher(context)
         self._launchers.add(launcher)
         tasks = [
-            asyncio.create_task(self._read_launcher(launcher, context)),
+            asyncio.create_task(self._read_launcher(launcher, term, context)),
             asyncio.create_task(_write_commands(launcher, context)),
             asyncio.create_task(launcher.ended.wait()),
         ]
@@ -227,8 +234,11 @@ class Operators:
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
         return _Launcher(islands=frozenset(names))
 
-    async def _read_launcher(self, launcher: _Launcher, context: Any) -> None:
+    async def _read_launcher(self, launcher: _Launcher, term: Term, context: Any) -> None:
+        is_on_machine = is_own_address(self._trust.caller_host(context))
+        is_local = self._options.is_local(launcher.islands, is_on_machine=is_on_machine)
         while isinstance(message := await context.read(), pb.LauncherMessage):
+            term.post(LauncherHeard(is_local=is_local))
             if message.HasField("news"):
                 self._record_news(launcher, message.news)
                 continue

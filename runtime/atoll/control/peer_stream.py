@@ -15,7 +15,7 @@ from atoll.control.convert import peer_message_from_pb
 from atoll.control.differences import Encoder, Outgoing
 from atoll.control.fields import MalformedMessage
 from atoll.control.term import Term
-from atoll.membership.messages import PeerMessage
+from atoll.membership.messages import PeerId, PeerMessage
 from atoll.pb import control_pb2 as pb
 
 QUEUED_MESSAGES = 1024
@@ -32,6 +32,7 @@ class PeerStream:
     def __init__(self, number: int, term: Term, encoder: Encoder) -> None:
         self.number = number
         self.term = term
+        self.peer: PeerId = b""  # once it has registered
         self.outgoing = Outgoing(encoder)
         self.queue: asyncio.Queue[bytes | None] = asyncio.Queue(QUEUED_MESSAGES)
         self.stuck = asyncio.Event()

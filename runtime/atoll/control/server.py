@@ -33,6 +33,7 @@ from atoll.control.peer_stream import PeerStream, parse, write
 from atoll.control.server_options import ServerOptions
 from atoll.control.term import ServerAction, Term
 from atoll.control.trust_calls import AccessControl
+from atoll.control.whereabouts import is_own_address, watch_for_death
 from atoll.errors import ConfigError
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import (
@@ -96,7 +97,9 @@ class CoordinatorServer:
             on_verdict=self.metrics.observe_verdict,
         )
         self.site = coordinator_site(self._overview.board, self.metrics.registry, options.identity)
-        self._operators = Operators(self._access, self._term_or_abort, self._overview.health)
+        self._operators = Operators(
+            self._access, self._term_or_abort, self._overview.health, options
+        )
         self._diagnosis = Diagnosis(self._access, self._term_or_abort)
         self._streams: dict[int, PeerStream] = {}
         self._numbers = itertools.count(1)
@@ -361,7 +364,8 @@ class CoordinatorServer:
             return
         stream = PeerStream(next(self._numbers), self._term, self._encoder)
         self._streams[stream.number] = stream
-        reader = asyncio.create_task(self._read(stream, context))
+        is_on_machine = is_own_address(self._access.caller_host(context))
+        reader = asyncio.create_task(self._read(stream, context, is_on_machine))
         writer = asyncio.create_task(write(stream, context))
         stuck = asyncio.create_task(stream.stuck.wait())
         tasks = [reader, writer, stuck]
@@ -377,6 +381,10 @@ class CoordinatorServer:
             # missed the loss would trust this dead peer's reports over a living one's.
             self._streams.pop(stream.number, None)
             stream.term.post(StreamLost(stream=stream.number))
+            if is_on_machine and not self._stopping:
+                watch = asyncio.create_task(watch_for_death(stream.term, stream.peer))
+                self._tasks.append(watch)
+                watch.add_done_callback(self._tasks.remove)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -385,8 +393,9 @@ class CoordinatorServer:
             logger.warning("stream %d: %s", stream.number, problem)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(problem))
 
-    async def _read(self, stream: PeerStream, context: Any) -> None:
+    async def _read(self, stream: PeerStream, context: Any, is_on_machine: bool) -> None:
         caller = self._access.caller(context)
+        is_local = False
         while True:
             data = await context.read()
             if not isinstance(data, bytes):  # EOF
@@ -400,8 +409,11 @@ class CoordinatorServer:
                 self._close(stream.number)
                 await asyncio.Event().wait()  # cancelled once the refusal has been sent
             first, *also = messages
+            if isinstance(first, Register):
+                stream.peer = first.peer
+                is_local = self._options.is_local(islands, is_on_machine=is_on_machine)
             await stream.term.handled(
-                Received(stream=stream.number, message=first, also=tuple(also))
+                Received(stream=stream.number, message=first, also=tuple(also), is_local=is_local)
             )
 
     async def _status(self, _request: pb.StatusRequest, context: Any) -> pb.StatusReply:

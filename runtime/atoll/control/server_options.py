@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,9 @@ from atoll.trust.identity import Identity
 
 if TYPE_CHECKING:
     from atoll.trust.authority import Authority
+
+PINGS_S = 15.0
+"""Unanswered pings end a stream within this time (`atoll.control.channel.SERVER_OPTIONS`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +39,13 @@ class ServerOptions:
     """Lets joiners exchange tokens for certificates."""
     remembered: AuthorityRecord | None = None
     """The authority's record of revocations and used tokens. If None, only the store keeps them."""
+    own_islands: frozenset[str] = frozenset()
+    """The islands of the launcher that this coordinator runs in, which need no line to reach it.
+    Without any, that is assumed of all callers from this machine."""
+
+    def is_local(self, islands: Iterable[str], *, is_on_machine: bool) -> bool:
+        """Returns whether a peer or launcher of these islands gets through during an outage."""
+        return not self.own_islands.isdisjoint(islands) if self.own_islands else is_on_machine
 
 
 def job_options(job: str, min_islands: int, busy_s: float) -> CoordinatorOptions:
@@ -45,5 +56,10 @@ def job_options(job: str, min_islands: int, busy_s: float) -> CoordinatorOptions
     `busy_s`.
     """
     return CoordinatorOptions(
-        job=job, min_islands=min_islands, heartbeat_timeout_s=busy_s, fence_timeout_s=busy_s
+        job=job,
+        min_islands=min_islands,
+        heartbeat_timeout_s=busy_s,
+        fence_timeout_s=busy_s,
+        pings_s=PINGS_S,
+        awaits_contact=True,
     )

@@ -50,6 +50,10 @@ class Term:
         self._has_events.set()
         self._ended = False
 
+    @property
+    def has_ended(self) -> bool:
+        return self._ended
+
     def post(self, event: CoordinatorEvent) -> None:
         """Queues an event behind the earlier ones."""
         if not self._ended:

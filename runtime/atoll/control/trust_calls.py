@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 import grpc
 
@@ -87,6 +88,14 @@ class AccessControl:
     def caller(self, context: Any) -> Caller | None:
         """Returns the caller, or None if this coordinator does not use certificates."""
         return None if self.gate is None else self.gate.caller(context.peer())
+
+    def caller_host(self, context: Any) -> str:
+        """Returns the caller's address, without a port."""
+        caller = self.caller(context)
+        if caller is not None:
+            return caller.address
+        kind, _, rest = unquote(context.peer()).partition(":")
+        return rest.rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else ""
 
     def expiries(self) -> dict[str, float]:
         """Returns the Unix expiry times of the certificates that will not renew themselves."""

@@ -13,17 +13,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import assert_never
 
-from atoll.membership import orders, trust
+from atoll.membership import orders, outage, trust
 from atoll.membership.answers import on_fenced
 from atoll.membership.directory import advance_directory
 from atoll.membership.events import (
     CoordinatorAction,
     CoordinatorEvent,
     CoordinatorOptions,
+    Died,
     DrainRequested,
     JobEvent,
     JobStatus,
     KillRequested,
+    LauncherHeard,
     MeasureRequested,
     PeerStatus,
     Persist,
@@ -50,6 +52,7 @@ from atoll.membership.messages import (
     Listening,
     MeasureRequest,
     PeerId,
+    PeerInfo,
     PeerMessage,
     Ready,
     Refused,
@@ -99,10 +102,18 @@ class CoordinatorMachine:
         self._set_clock(now_s)
         match event:
             case Received(stream=stream, message=message, also=also):
+                outage.on_arrival(state, is_local=event.is_local)
                 for one in (message, *also):
                     self._receive(stream, one)
+                if (peer := state.peers.get(state.streams.get(stream, b""))) is not None:
+                    peer.is_local, peer.is_awaited, peer.has_died = event.is_local, False, False
             case StreamLost(stream=stream):
                 self._lose_stream(stream)
+            case LauncherHeard(is_local=is_local):
+                outage.on_arrival(state, is_local=is_local)
+            case Died(peer=dead):
+                if self.absent(dead) is not None:
+                    state.peers[dead].has_died = True
             case Tick():
                 pass
             case StopRequested(message=message):
@@ -175,6 +186,11 @@ class CoordinatorMachine:
     def seen_islands(self) -> tuple[str, ...]:
         """Names of the islands that have ever been members, most recent last."""
         return tuple(self._state.history.names)
+
+    def absent(self, peer: PeerId) -> PeerInfo | None:
+        """Returns the addresses of a peer that is registered but has no stream, or else None."""
+        known = self._state.peers.get(peer)
+        return None if known is None or known.stream is not None else known.info
 
     def holds_alone(self, island: str) -> bool:
         """Returns whether this island is the only holder of a trained state."""
@@ -284,6 +300,9 @@ class CoordinatorMachine:
                 peer.listening_s += gap_s
             if peer.stepped_s is not None:
                 peer.stepped_s += gap_s
+        for line in (state.lines.local, state.lines.remote):
+            line.heard_s += gap_s
+            line.back_s += gap_s
         if state.views.change is not None:
             state.views.change.since_s += gap_s
         if state.measuring.running is not None:

@@ -7,6 +7,7 @@ no messages from the stream afterwards.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -35,7 +36,10 @@ class CoordinatorOptions:
     heartbeat_s: float = 1.0
     heartbeat_timeout_s: float = 10.0  # a peer that sends nothing for this long is expelled
     reconnect_grace_s: float = 2.0  # for a broken stream, as the fault may be the coordinator's
-    restored_grace_s: float = 12.0  # after a restart, which peers may notice late
+    restored_grace_s: float = 12.0  # after a restart or an outage, which peers notice late
+    outage_patience_s: float = 300.0  # local joiners wait this long for holders that are cut off
+    pings_s: float = math.inf  # the transport ends a stream whose path is down within this time
+    awaits_contact: bool = False  # after a restart, the grace begins when anything first arrives
     suspicion_settle_s: float = 0.25  # other members have this long to report
     fence_timeout_s: float = 5.0
     form_settle_s: float = 0.2  # a first view waits this long for more founders
@@ -60,11 +64,27 @@ class Received:
     message: PeerMessage
     also: tuple[PeerMessage, ...] = ()
     """Further messages of the same batch. All are applied before the machine acts on any."""
+    is_local: bool = False
+    """Whether the sender reaches the coordinator without its line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamLost:
     stream: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LauncherHeard:
+    """A launcher has got through, as its islands could if they were alive."""
+
+    is_local: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Died:
+    """The process of an absent peer is known to have ended."""
+
+    peer: PeerId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +149,8 @@ class MeasureRequested:
 CoordinatorEvent = (
     Received
     | StreamLost
+    | LauncherHeard
+    | Died
     | Tick
     | StopRequested
     | DrainRequested
@@ -212,7 +234,7 @@ class JobEvent:
     """An entry of the job's event log, for operators.
 
     `kind` is joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed,
-    steered, resuming, or one of `messages.NOTICES`.
+    steered, resuming, outage, or one of `messages.NOTICES`.
     """
 
     number: int

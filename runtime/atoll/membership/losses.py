@@ -9,12 +9,19 @@ import math
 from collections.abc import Collection
 
 from atoll.membership.messages import ChangeKind, Departure, PeerId
+from atoll.membership.outage import (
+    has_frozen,
+    is_anyone_away,
+    is_excused,
+    is_out_of_contact,
+    may_yet_return,
+)
 from atoll.membership.records import Peer, Phase
 from atoll.membership.state import State
 from atoll.membership.suspicion import largest_clique
 
 RECHECK_S = 0.05
-"""An overdue joiner that is linked with all members is checked again after this time."""
+"""An overdue peer that may stay for now is checked again after this time."""
 
 
 def expel_overdue(state: State) -> None:
@@ -34,6 +41,8 @@ def expel_overdue(state: State) -> None:
             or (peer.id not in former_members and peer.id not in change.withheld)
         )
         if has_deadline and not peer.restored and peer.id in state.peers:
+            if is_out_of_contact(state, peer) and is_excused(state, peer):
+                continue
             state.lose(
                 peer,
                 Departure.SILENT,
@@ -51,28 +60,26 @@ def _check_peer_deadlines(state: State) -> None:
             if peer.leaving and peer.leaving is not Departure.SHARD_LOST:
                 detail = peer.left("its connection ended while it was leaving")
                 state.depart(peer, peer.leaving, detail)
-            elif now_s - peer.lost_s >= _grace_s(state, peer):
+            elif now_s - peer.lost_s >= _grace_s(state, peer) and not is_excused(state, peer):
                 # Unanswered pings end the stream of a frozen process, which its launcher must kill.
-                froze = peer.lost_s - peer.heard_s > 3 * options.heartbeat_s
                 state.lose(
                     peer,
-                    Departure.SILENT if froze else Departure.CRASHED,
+                    Departure.SILENT if has_frozen(state, peer) else Departure.CRASHED,
                     f"its connection broke and it was not back after {_grace_s(state, peer):g} s",
                 )
         elif now_s - peer.heard_s >= options.heartbeat_timeout_s:
-            state.lose(
-                peer, Departure.SILENT, f"nothing heard from it for {options.heartbeat_timeout_s} s"
-            )
-        elif missing := _describe_missing_links(state, peer):
+            if not is_excused(state, peer):
+                detail = f"nothing heard from it for {options.heartbeat_timeout_s} s"
+                state.lose(peer, Departure.SILENT, detail)
+        elif (missing := _describe_missing_links(state, peer)) and not is_anyone_away(state):
             state.lose(
                 peer,
                 Departure.UNREACHABLE,
                 f"no link with all {missing} after {options.join_timeout_s:g} s"
                 + (state.trust.link_cause or "; check its advertised address and firewalls"),
             )
-    state.shortlists.due_s = min(
-        (_next_deadline_s(state, peer) for peer in state.peers.values()), default=math.inf
-    )
+    due_s = min((_next_deadline_s(state, peer) for peer in state.peers.values()), default=math.inf)
+    state.shortlists.due_s = due_s if due_s > now_s else now_s + RECHECK_S
 
 
 def _next_deadline_s(state: State, peer: Peer) -> float:
@@ -119,7 +126,9 @@ def expel_unreachable(state: State) -> None:
             accused, accuser = state.peers.get(accused_id), state.peers.get(accuser_id)
             if accused is None or accuser is None or not accuser.misses(accused):
                 continue
-            if _is_out_of_contact(state, accused) and not _is_out_of_contact(state, accuser):
+            if may_yet_return(state, accused):
+                continue
+            if is_out_of_contact(state, accused) and not is_out_of_contact(state, accuser):
                 broken = accused.lost_s is not None
                 reason = Departure.CRASHED if broken else Departure.SILENT
                 symptom = "its connection broke" if broken else "it is silent"
@@ -133,7 +142,9 @@ def expel_unreachable(state: State) -> None:
         for pair, since_s in state.links.severed.items()
         if not state.relays.is_relinking(pair, state.now_s)
     }
-    if any(state.now_s - since_s >= settle_s for since_s in disputed.values()):
+    is_due = any(state.now_s - since_s >= settle_s for since_s in disputed.values())
+    parties = state.alive({peer for pair in disputed for peer in pair})
+    if is_due and not any(may_yet_return(state, peer) for peer in parties):
         _keep_largest_clique(state, disputed)
 
 
@@ -157,11 +168,6 @@ def _keep_largest_clique(state: State, severed: Collection[tuple[PeerId, PeerId]
         message = f"no link between it and {others}{state.trust.link_cause}"
         state.lose(first, Departure.UNREACHABLE, message)
     state.links.update(state)
-
-
-def _is_out_of_contact(state: State, peer: Peer) -> bool:
-    """Returns whether the coordinator itself has lost contact with a peer."""
-    return peer.lost_s is not None or state.now_s - peer.heard_s > 3 * state.options.heartbeat_s
 
 
 def _describe_suspicion(accuser: Peer, accused: Peer) -> str:

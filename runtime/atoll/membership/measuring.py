@@ -9,6 +9,7 @@ have changed significantly. See docs/collectives.md, "Links".
 from __future__ import annotations
 
 from atoll.membership.messages import Links, Measure
+from atoll.membership.outage import is_anyone_away
 from atoll.membership.records import Peer
 from atoll.membership.state import State
 from atoll.membership.state_parts import LinkMeasurement
@@ -60,6 +61,7 @@ def advance_measuring(state: State) -> bool:
     if (
         not state.measuring.has_new_figures
         or state.now_s < state.measuring.distributed_s + options.topology_interval_s
+        or is_anyone_away(state)
     ):
         return False
     state.measuring.has_new_figures = False

@@ -15,6 +15,7 @@ from atoll.membership.messages import (
     Register,
     Welcome,
 )
+from atoll.membership.outage import on_return
 from atoll.membership.records import Peer, Phase
 from atoll.membership.regrouping import make_room
 from atoll.membership.state import COMPLETE, State
@@ -45,6 +46,7 @@ def register(state: State, stream: int, message: Register) -> None:
         peer = _add_peer(state, message)
     else:
         peer = known
+        on_return(state, peer)
         if peer.stream is not None:  # the peer noticed first that its old stream is dead
             state.close(peer.stream)
     peer.stream = stream

@@ -32,6 +32,7 @@ from atoll.membership.state_parts import (
     Forming,
     JobHistory,
     JobPhase,
+    Lines,
     Measuring,
     Shortlists,
     TrustState,
@@ -64,6 +65,7 @@ class State:
         # Each part names its owner.
         self.views = Views()
         self.forming = Forming()
+        self.lines = Lines()
         self.links = MissingLinks()
         self.relays = Relays(() if snapshot is None else snapshot.relayed)
         self.directory = Directory()

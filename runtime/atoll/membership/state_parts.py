@@ -53,6 +53,26 @@ class Forming:
 
 
 @dataclass(slots=True)
+class Line:
+    """One way by which peers reach the coordinator."""
+
+    heard_s: float = -math.inf
+    """When a message last proved that it works."""
+    back_s: float = -math.inf
+    """When its last outage ended, or a peer last returned from that."""
+    is_reported: bool = False
+    """Whether the current outage has been published."""
+
+
+@dataclass(slots=True)
+class Lines:
+    """The ways from the coordinator's own machine and from all others. Owner: `outage`."""
+
+    local: Line = field(default_factory=Line)
+    remote: Line = field(default_factory=Line)
+
+
+@dataclass(slots=True)
 class Directory:
     """The address lists that peers have been sent. Owner: `directory`."""
 

@@ -27,6 +27,8 @@ OPTIONS = CoordinatorOptions(
     heartbeat_timeout_s=1.5,
     reconnect_grace_s=0.6,
     restored_grace_s=3.0,
+    pings_s=3.75,
+    awaits_contact=True,
     suspicion_settle_s=0.1,
     fence_timeout_s=0.8,
     form_settle_s=0.05,
@@ -75,6 +77,7 @@ class SimulatedJob:
         self.offline: frozenset[str] = frozenset()  # islands that reach nobody
         self.comes_back = False  # whether programs come back after an expulsion
         self.restarts = self.comebacks = 0
+        self.local: set[str] = set()  # islands on the coordinator's machine
         self.processes: dict[PeerId, Process] = {}
         self.leader: Leader | None = None
         self.deposed: list[Leader] = []  # former leaders that have not noticed yet

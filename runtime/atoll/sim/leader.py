@@ -119,7 +119,12 @@ class Leader:
             number,
             twice=self._job.twice,
             to_coordinator=lambda first, also: self.drive(
-                Received(stream=number, message=first, also=also)
+                Received(
+                    stream=number,
+                    message=first,
+                    also=also,
+                    is_local=process.machine.island in self._job.local,
+                )
             ),
             to_peer=lambda message: process.heard(stream, message),
             lost_at_coordinator=lambda: self._on_stream_lost(number),

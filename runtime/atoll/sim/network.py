@@ -287,6 +287,12 @@ class Stream:
     def end_by_peer(self) -> None:
         self._up.push(self.break_now)
 
+    def fall_silent(self, pings_s: float) -> None:
+        """Drops everything from now on. Only the coordinator is told, by its unanswered pings."""
+        if not self.broken:
+            self.broken = True
+            self._world.after(pings_s * self._world.between(0.5, 0.9), self._lost_at_coordinator)
+
     def break_now(self) -> None:
         """Drops everything in flight. Each side notices after a random delay."""
         if self.broken:

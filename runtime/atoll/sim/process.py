@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
 from atoll.membership.exile import EXILE_EPOCH
-from atoll.membership.messages import Departure, Endpoint, LinkFigures, PeerId
+from atoll.membership.messages import Departure, Endpoint, Heartbeat, LinkFigures, PeerId
 from atoll.membership.peer import PeerMachine
 from atoll.membership.peer_events import (
     AppHolding,
@@ -170,6 +170,8 @@ class Process:
     def _act(self, action: PeerAction) -> None:
         match action:
             case SendMessage(message=message):
+                if isinstance(message, Heartbeat):
+                    message = Heartbeat(steps=max(0, self.op_number))
                 if self.stream is not None:
                     self.stream.say(message)
             case Reconnect(at_s=at_s):

@@ -11,6 +11,7 @@ from atoll.membership.steering import Order
 from atoll.sim.checks import Violation
 from atoll.sim.faults import FaultInjector
 from atoll.sim.job import SimulatedJob
+from atoll.sim.outages import Outage
 from atoll.sim.process import CHANNELS
 from atoll.sim.world import World
 
@@ -33,7 +34,11 @@ ORDERS = (
     Order(kind="rollback", values={"to": 1, "skip_data": False}, author="an operator"),
     Order(kind="set", values={"outer_lr": 0.4}, author="an operator"),
 )
+OUTAGE_EVERY = 11
+"""In one seed of this many, the coordinator's line then goes down for a long time."""
 STEADY_S = 2.0
+LAST_FAULT_S = 3.0
+"""The faults that were under way when all was mended have ended after this time."""
 RECOVERY_TIMEOUT_S = 30.0
 """The job must recover within this time after the last fault. The worst case is two 5 s redials."""
 
@@ -85,6 +90,11 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
         faults.heal()
         world.trace("fault", "everything is mended")
         healed_after_s = _wait_for_progress(world, job)
+        if seed % OUTAGE_EVERY == OUTAGE_EVERY - 1:
+            world.run_until(world.now_s + LAST_FAULT_S)
+            _wait_for_progress(world, job)
+            Outage(job, random.Random(f"outage {seed}")).run()
+            _wait_for_progress(world, job)
     except Violation as violation:
         text = f"{violation}\n  at {world.now_s:.4f} s; python -m atoll.sim --seed {seed} --trace"
         raise Violation(text) from None

@@ -14,6 +14,8 @@ from atoll.watching.verdict import Stage
 
 LEAVING_STATES = frozenset({"draining", "leaving"})
 """States of islands that are leaving voluntarily or on request."""
+AWAY_S = 15.0
+"""A member that is absent for this long has been excused by an outage."""
 _DONE_STATES = frozenset({"finished", "left", "refused"})
 
 
@@ -34,6 +36,8 @@ class IslandFacts:
     wait_s: float = 0.0
     work: str = ""
     """What one of its processes does instead of training."""
+    away_s: float | None = None
+    """Time since it was last heard, if it has no connection to the coordinator."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,6 +146,11 @@ class JobFacts:
     @property
     def is_paused(self) -> bool:
         return any(island.work == PAUSED for island in self.members)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no member has been heard for a while, so that their progress is unknown."""
+        return bool(self.members) and all((one.away_s or 0) > AWAY_S for one in self.members)
 
     @property
     def wanted(self) -> frozenset[str]:

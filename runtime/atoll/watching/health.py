@@ -106,7 +106,7 @@ class Health:
             now_s=unix_s,
             round=max(status.round, facts.round if stage is not Stage.TRAINING else 0),
             rounds_due=max(due, default=0) or facts.rounds_due,
-            moved_s=unix_s if facts.is_paused else facts.moved_s,
+            moved_s=unix_s if facts.is_paused or facts.is_cut_off else facts.moved_s,
             round_s=self._median_round_s(),
             min_islands=status.min_islands,
             islands=islands,
@@ -324,11 +324,13 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
             (compute_and_wait_s(report) for report in reports), default=(0.0, 0.0)
         )
         is_member = any(peer.info.id in members for peer in peers)
+        away_s = max((peer.heard_ago_s for peer in peers if not peer.connected), default=None)
         yield IslandFacts(
             name=name,
             state=_state_of(peers),
             is_member=is_member,
-            still_s=min(still, default=None),
+            away_s=away_s,
+            still_s=min(still, default=None) if away_s is None else None,
             work=next((peer.work for peer in peers if peer.work), ""),
             pause_s=max((peer.pause_s for peer in peers), default=0.0),
             compute_s=compute_s if math.isfinite(compute_s) else 0.0,

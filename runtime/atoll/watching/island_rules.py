@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from shlex import quote
 
-from atoll.watching.facts import LEAVING_STATES, IslandFacts, JobFacts, SupervisedIsland
+from atoll.watching.facts import AWAY_S, LEAVING_STATES, IslandFacts, JobFacts, SupervisedIsland
 from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, short_span, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
 
@@ -45,7 +45,7 @@ JOIN_ADVICE = f"atoll run --join {ADDRESS} SCRIPT"
 def stalled(facts: JobFacts) -> Iterator[Finding]:
     """Reports an overdue round or, before that, a script that hangs."""
     members = facts.members
-    if facts.stage is not Stage.TRAINING or not members:
+    if facts.stage is not Stage.TRAINING or not members or facts.is_cut_off:
         return
     idle_s = facts.now_s - facts.moved_s
     late = [island for island in members if island.state != "exchanging"]
@@ -142,6 +142,31 @@ def _overdue_s(facts: JobFacts) -> float:
     if facts.round_s is None:
         return MAX_LATENESS_S
     return max(MIN_STALL_S, min(5 * facts.round_s, facts.round_s + MAX_LATENESS_S))
+
+
+def away(facts: JobFacts) -> Iterator[Finding]:
+    """Reports members that stay although they do not reach the coordinator."""
+    absent = [island for island in facts.members if (island.away_s or 0) > AWAY_S]
+    if not absent:
+        return
+    since_s = facts.now_s - min(island.away_s or 0 for island in absent)
+    if facts.is_cut_off:
+        text = (
+            f"No island has reached the coordinator since {time_tag(since_s)}: its line is down "
+            "and they may be training on, or all have died"
+        )
+    else:
+        text = (
+            f"The coordinator has not heard {join_names(absent)} since {time_tag(since_s)}, and no "
+            "island can join meanwhile"
+        )
+    yield Finding(
+        kind="still" if facts.is_cut_off else "away",
+        level=Level.ALARM if facts.is_cut_off else Level.WARNING,
+        text=text,
+        since_s=since_s,
+        advice=f"check this machine's network; if they have died: {JOIN_ADVICE}",
+    )
 
 
 def too_few(facts: JobFacts) -> Iterator[Finding]:
@@ -285,6 +310,7 @@ def churn(facts: JobFacts) -> Iterator[Finding]:
 
 RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
     stalled,
+    away,
     too_few,
     restarts,
     missing,

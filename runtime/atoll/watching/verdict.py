@@ -35,7 +35,7 @@ class Stage(enum.StrEnum):
 
 
 KINDS = (
-    *("still", "late", "hangs", "few", "missing", "restarts", "slow", "waits", "churn"),
+    *("still", "away", "late", "hangs", "few", "missing", "restarts", "slow", "waits", "churn"),
     *("state_lost", "parity", "not_finite", "disk_full", "checkpoint", "machine", "certificate"),
     *("outlier", "removed", "spike", "rising", "apart", "floor"),
 )

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.membership import answers, coordinator, next_view, op_numbers, peer, view_change
+from atoll.membership import answers, coordinator, losses, next_view, op_numbers, peer, view_change
 from atoll.membership.events import Snapshot
 from atoll.membership.messages import (
     UNASKED,
@@ -23,6 +23,7 @@ from atoll.membership.messages import (
 )
 from atoll.membership.missing_links import MissingLinks
 from atoll.membership.op_numbers import IssuedView
+from atoll.membership.outage import is_excused
 from atoll.membership.records import IslandRecord, Peer, Phase
 from atoll.membership.state import State
 from atoll.membership.state_parts import Views
@@ -251,7 +252,20 @@ def a_duplicate_fence_is_obeyed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(peer.PeerMachine, "_receive", mutant)
 
 
+def the_coordinator_never_suspects_itself(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(losses, "is_excused", lambda state, peer: False)
+
+
+def an_outage_excuses_the_dead(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(losses, "may_yet_return", lambda state, peer: peer.is_awaited)
+    patch.setattr(
+        losses, "is_excused", lambda state, peer: peer.is_awaited or is_excused(state, peer)
+    )
+
+
 ALL: list[Mutation] = [
+    the_coordinator_never_suspects_itself,
+    an_outage_excuses_the_dead,
     the_fence_is_skipped,
     an_op_commits_on_the_first_done,
     an_epoch_is_used_again,
