@@ -231,6 +231,7 @@ class CoordinatorMachine:
             unreached=state.relays.unreached,
             complete=state.job.complete,
             stopping=state.job.stopping,
+            is_after_outage=outage.has_just_ended(state),
         )
 
     @property

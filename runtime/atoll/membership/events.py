@@ -323,3 +323,5 @@ class JobStatus:
     """Whether the last members have finished training."""
     stopping: str = ""
     """Why the job was stopped; empty if it was not."""
+    is_after_outage: bool = False
+    """Whether the coordinator's line has just come back, so that absent peers are expected."""

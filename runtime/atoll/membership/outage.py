@@ -107,9 +107,15 @@ def may_yet_return(state: State, accused: Peer) -> bool:
     if not accused.is_awaited:
         return False
     group = state.shard_group(accused.info.shard)
-    returned = sum(not (one.is_awaited or is_out_of_contact(state, one)) for one in group)
+    accusers = sum(one.misses(accused) and not is_out_of_contact(state, one) for one in group)
     patience_s = _RETURN_HEARTBEATS * state.options.heartbeat_s
-    return 2 * returned <= len(group) and state.now_s - line.back_s < patience_s
+    return 2 * accusers <= len(group) and state.now_s - line.back_s < patience_s
+
+
+def has_just_ended(state: State) -> bool:
+    """Returns whether the peers are still within their time to return from an outage."""
+    back_s = max(state.lines.local.back_s, state.lines.remote.back_s)
+    return state.now_s - back_s < state.options.restored_grace_s
 
 
 def is_anyone_away(state: State) -> bool:

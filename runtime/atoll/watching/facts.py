@@ -117,6 +117,7 @@ class JobFacts:
     round_s: float | None = None
     """The median duration of recent rounds, once it is known."""
     min_islands: int = 1
+    is_after_outage: bool = False
     islands: tuple[IslandFacts, ...] = ()
     gone: Mapping[str, LostIsland] = field(default_factory=dict)
     supervised: Mapping[str, SupervisedIsland] = field(default_factory=dict)

@@ -109,6 +109,7 @@ class Health:
             moved_s=unix_s if facts.is_paused or facts.is_cut_off else facts.moved_s,
             round_s=self._median_round_s(),
             min_islands=status.min_islands,
+            is_after_outage=status.is_after_outage,
             islands=islands,
             gone=dict(self._gone),
             supervised=dict(self.supervised),

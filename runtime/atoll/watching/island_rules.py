@@ -147,7 +147,7 @@ def _overdue_s(facts: JobFacts) -> float:
 def away(facts: JobFacts) -> Iterator[Finding]:
     """Reports members that stay although they do not reach the coordinator."""
     absent = [island for island in facts.members if (island.away_s or 0) > AWAY_S]
-    if not absent:
+    if not absent or facts.is_after_outage:
         return
     since_s = facts.now_s - min(island.away_s or 0 for island in absent)
     if facts.is_cut_off:

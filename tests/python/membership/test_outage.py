@@ -191,5 +191,5 @@ def test_a_host_without_the_state_waits_for_the_holders_but_not_for_ever():
     accuse_all(bench.form("ab"), "b", "a")
     bench.wait(bench.options.outage_patience_s - 10, beating="b")
     assert left(bench) == ""
-    bench.wait(10, beating="b")
+    bench.wait(6, beating="b")
     assert left(bench) == "a"
