@@ -33,7 +33,7 @@ from atoll.control.peer_stream import PeerStream, parse, write
 from atoll.control.server_options import ServerOptions
 from atoll.control.term import ServerAction, Term
 from atoll.control.trust_calls import AccessControl
-from atoll.control.whereabouts import is_own_address, watch_for_death
+from atoll.control.whereabouts import is_own_address, watch_for_failure
 from atoll.errors import ConfigError
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import (
@@ -382,7 +382,7 @@ class CoordinatorServer:
             self._streams.pop(stream.number, None)
             stream.term.post(StreamLost(stream=stream.number))
             if is_on_machine and not self._stopping:
-                watch = asyncio.create_task(watch_for_death(stream.term, stream.peer))
+                watch = asyncio.create_task(watch_for_failure(stream.term, stream.peer))
                 self._tasks.append(watch)
                 watch.add_done_callback(self._tasks.remove)
             for task in tasks:

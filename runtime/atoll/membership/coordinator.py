@@ -20,8 +20,8 @@ from atoll.membership.events import (
     CoordinatorAction,
     CoordinatorEvent,
     CoordinatorOptions,
-    Died,
     DrainRequested,
+    Failed,
     JobEvent,
     JobStatus,
     KillRequested,
@@ -106,14 +106,14 @@ class CoordinatorMachine:
                 for one in (message, *also):
                     self._receive(stream, one)
                 if (peer := state.peers.get(state.streams.get(stream, b""))) is not None:
-                    peer.is_local, peer.is_awaited, peer.has_died = event.is_local, False, False
+                    peer.is_local, peer.is_awaited, peer.has_failed = event.is_local, False, False
             case StreamLost(stream=stream):
                 self._lose_stream(stream)
             case LauncherHeard(is_local=is_local):
                 outage.on_arrival(state, is_local=is_local)
-            case Died(peer=dead):
-                if self.absent(dead) is not None:
-                    state.peers[dead].has_died = True
+            case Failed(peer=failed):
+                if self.absent(failed) is not None:
+                    state.peers[failed].has_failed = True
             case Tick():
                 pass
             case StopRequested(message=message):

@@ -81,8 +81,8 @@ class LauncherHeard:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Died:
-    """The process of an absent peer is known to have ended."""
+class Failed:
+    """The process of an absent peer is known to be dead or frozen."""
 
     peer: PeerId
 
@@ -150,7 +150,7 @@ CoordinatorEvent = (
     Received
     | StreamLost
     | LauncherHeard
-    | Died
+    | Failed
     | Tick
     | StopRequested
     | DrainRequested

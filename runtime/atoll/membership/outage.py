@@ -134,7 +134,7 @@ def _is_quiet(state: State, line: Line) -> bool:
 def _may_be_cut_off(state: State, peer: Peer) -> bool:
     """Returns false if the peer's absence has another cause, or if there is no view to keep."""
     answers_pings = peer.lost_s is None and state.now_s - peer.heard_s > state.options.pings_s
-    if peer.has_died or answers_pings or (peer.restored and not state.options.awaits_contact):
+    if peer.has_failed or answers_pings or (peer.restored and not state.options.awaits_contact):
         return False
     return bool(state.newest.view.members) and not _is_replaced(state, peer)
 

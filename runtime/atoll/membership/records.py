@@ -38,7 +38,7 @@ class Peer:
     restored: bool = False  # restored from the store and not reconnected yet
     is_local: bool = True  # reaches the coordinator without its line; assumed of a restored peer
     is_awaited: bool = False  # not heard since the coordinator's last outage
-    has_died: bool = False
+    has_failed: bool = False
     listening_s: float | None = None
     comes_back: bool = False  # its process was a member before
     ready: bool = False

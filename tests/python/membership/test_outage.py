@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from bench import Bench, peer_id
 
-from atoll.membership.events import Died, LauncherHeard, Received
+from atoll.membership.events import Failed, LauncherHeard, Received
 from atoll.membership.messages import Departure, Heartbeat, Linked, Suspect
 
 
@@ -122,7 +122,7 @@ def test_a_newcomer_ends_the_doubt_after_the_members_had_time_to_return():
 
 def test_a_known_death_is_not_excused():
     bench = cut(Bench().form("a"), "a")
-    bench.drive(Died(peer=peer_id("a")))
+    bench.drive(Failed(peer=peer_id("a")))
     bench.wait(2.1)
     assert left(bench) == "a"
 
