@@ -105,13 +105,14 @@ class Method:
     def step(self, loss: torch.Tensor | float | None = None) -> None:
         """Counts one inner step, and starts or completes any exchange that is due.
 
-        After an error, the outer state is the same as before the exchange.
+        After an error, the outer state is the same as before the exchange. An island that was cut
+        off comes back in this call, without its unsent work (docs/outages.md).
 
         Args:
             loss: This step's scalar loss. The mean over the round is reported to the coordinator.
 
         Raises:
-            Expelled: The coordinator has removed this island.
+            Expelled: The job has removed this island, and it cannot come back.
             SessionClosed: The session has ended.
             MismatchError: The members disagree about the exchange.
             DeadlineExceeded: The exchange timed out.

@@ -140,7 +140,13 @@ def run_job(
         record(shared=shared, own=digest(plain.state_dict().values()))
 
 
+def attach_from_outside(session, *arguments, attach=atoll.Session.attach):
+    assert not session.view.epoch, "the members would wait while this island fetches the state"
+    attach(session, *arguments)
+
+
 def main():
+    atoll.Session.attach = attach_from_outside
     torch.set_num_threads(1)
     folder, island = Path(sys.argv[1]), os.environ["ATOLL_ISLAND"]
     dist.init_process_group("gloo", os.environ.get("ISLAND_STORE"))

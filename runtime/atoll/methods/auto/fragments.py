@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from atoll.methods.auto import recipe
 from atoll.model.tensors import trained_of
-from atoll.rounds.island.vote import IslandVote, Topic
+from atoll.rounds.island.vote import IslandVote
 from atoll.rounds.schedule import Fragments
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ def fragments_of(model: torch.nn.Module, count: int | None, vote: IslandVote) ->
     All processes of the island must call it. They get equally many, and no fragment is empty.
     """
     sizes = {name: parameter.numel() for name, parameter in trained_of(model).items()}
-    count = count or recipe.fragments_for(max(vote.gather(Topic.SIZES, sum(sizes.values()))))
-    count = min(count, *vote.gather(Topic.SIZES, sum(map(bool, sizes.values()))))
+    numels = vote.gather_before_joining(sum(sizes.values()), model)
+    tensors = vote.gather_before_joining(sum(map(bool, sizes.values())), model)
+    count = min(count or recipe.fragments_for(max(numels)), *tensors)
     return EvenFragments(count, "sequential", sizes) if count > 1 else None

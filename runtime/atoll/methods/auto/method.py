@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +26,7 @@ from atoll.model.optimizers import is_normalized
 from atoll.rounds.course.settings import Settings, check
 from atoll.rounds.course.state import Course, RoundPlan
 from atoll.rounds.engine import Rounds
-from atoll.rounds.island.vote import IslandVote, Topic
+from atoll.rounds.island.vote import IslandVote
 from atoll.rounds.options import check_options
 from atoll.rounds.timing.merge import KeepWork
 from atoll.rounds.timing.quorum_rounds import QuorumRounds
@@ -152,7 +153,8 @@ class Auto(Method):
             policy=policy,
         )
         shared, rounds.pilot.total_steps = rounds.shared, int(steps or 0)
-        sizes = [sum(rounds.vote.gather(Topic.SPEED, x.numel)) for x in shared.layout.fragments]
+        gather = partial(rounds.vote.gather_before_joining, model=model)
+        sizes = [sum(gather(fragment.numel)) for fragment in shared.layout.fragments]
         policy.numel, policy.largest = sum(sizes), max(sizes) / sum(sizes)
         shared.course = Course(plans=(RoundPlan(round=0, changed=policy.first),))
         shared.ledger = replace(shared.ledger, steps=(policy.first["sync_every"],) * 2)

@@ -17,7 +17,11 @@ from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING
 
+from atoll.rounds.island.group import IslandGroup
+
 if TYPE_CHECKING:
+    import torch
+
     from atoll.collectives.handle import Handle
     from atoll.session.host import MethodHost
 
@@ -69,6 +73,17 @@ class IslandVote:
         if self.is_alone:
             return (value,)
         return tuple(self.begin_gather(topic, value).wait().notes)
+
+    def gather_before_joining(self, value: int, model: torch.nn.Module) -> tuple[int, ...]:
+        """Works like `gather`, over torch's process group if there is one. A `gather` enters the
+        view, where all members would wait until this island has fetched the state."""
+        session, sibling = self._session, self._session.sibling
+        timeout_s = session.settings.op_timeout_s
+        group = IslandGroup(sibling.process, sibling.processes, session.shards, timeout_s=timeout_s)
+        if self.is_alone or not group.is_joined:
+            return self.gather(Topic.SIZES, value)
+        group.accelerator = next((p.device for p in model.parameters() if not p.is_cpu), None)
+        return sibling.together(value, group.gather)
 
     def any(self, topic: Topic, value: bool) -> bool:
         """Returns whether `value` is true in any process."""
