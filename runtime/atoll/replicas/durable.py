@@ -101,7 +101,8 @@ class DurableReplicas(SavedState):
         """Loads a described state into the model's tensors `mine`, the optimizer and the rest.
         Raises MismatchError."""
         try:
-            states.load(found, values, mine, self._inner, self._scheduler)
+            with self._ddp.exchange.session.changing_state():  # It may hold an earlier step.
+                states.load(found, values, mine, self._inner, self._scheduler)
             if self._scaler is not None and "scaler" in values:
                 self._scaler.load_state_dict(values["scaler"])
             self.skipped_in_row = int(values.get("skipped", 0))

@@ -69,6 +69,8 @@ class LostIsland:
 
     since_s: float
     reason: str
+    is_cut_off: bool = False
+    """Whether it fell silent, so that its processes may be alive and on their way back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -273,7 +273,8 @@ class Health:
             return
         self._losses.append(unix_s)
         reason = _REASONS.get(event.departure, event.departure.value.replace("_", " "))
-        self._gone[event.island] = LostIsland(since_s=unix_s, reason=reason)
+        is_cut_off = event.departure in (Departure.SILENT, Departure.UNREACHABLE)
+        self._gone[event.island] = LostIsland(since_s=unix_s, reason=reason, is_cut_off=is_cut_off)
 
     def _on_joined(self, event: JobEvent) -> None:
         """Records a join. A new island replaces a lost one that no launcher will restart."""

@@ -242,6 +242,9 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
     again = "" if all_restarting else "not "
     then = f" and {is_} {again}started again" if known else ""
     why = next((island.error for island in known if island.error), facts.gone[lost[0]].reason)
+    is_alive = all(island.state == "running" and island.ended_s < since_s for island in known)
+    if is_alive and all(facts.gone[name].is_cut_off for name in lost):
+        then, why = f" and {is_} expected back", facts.gone[lost[0]].reason
     others = "the other one trains" if len(present) == 1 else "the others train"
     yield Finding(
         kind="missing",

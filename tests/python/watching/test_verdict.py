@@ -92,6 +92,15 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
         "the others train on without it",
         "atoll logs island-2",
     ),
+    "an island whose line is down": (
+        {
+            "islands": (island(0), island(1)),
+            "gone": {"island-2": LostIsland(since_s=NOW_S - 600, reason="silent", is_cut_off=True)},
+            "supervised": {"island-2": SupervisedIsland(name="island-2", error="an old one")},
+        },
+        "island-2 is gone since 03:04 and is expected back: silent; the others train on without it",
+        "atoll logs island-2",
+    ),
     "a slow island": (
         {
             "islands": (

@@ -14,6 +14,7 @@ from atoll_launcher.islands.supervisor_events import (
     AnnounceStop,
     Begin,
     ChildExited,
+    ComingBack,
     Finish,
     GaveUp,
     JobStopped,
@@ -487,6 +488,15 @@ def test_a_stopped_process_is_ended_and_started_again_unless_it_comes_back():
     assert machine.handle(Tick(), 70.0) == [Kill(island="a")]
     assert machine.handle(killed("a"), 70.0) == [Restarting(island="a", attempt=1, wait_s=1.0)]
     assert machine.handle(Tick(), 200.0) == [Start(island="a", attempt=1)]
+
+
+def test_an_island_on_its_way_back_is_ended_only_when_it_stops_saying_so():
+    machine = started()
+    machine.handle(Silent(island="a"), 10.0)
+    for now_s in range(20, 3600, 30):
+        assert machine.handle(ComingBack(island="a"), now_s) == []
+        assert machine.handle(Tick(), now_s + 29) == []
+    assert machine.handle(Tick(), 3650.0) == [Kill(island="a")]
 
 
 def test_a_requested_restart_overrides_limits_and_drains():
