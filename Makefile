@@ -36,7 +36,7 @@ core_stamp := $(STAMPS)/package-$(shell { printf '%s\n' $(packages); } | sha256s
 # The demo needs only the core; everything else also needs the tools.
 package_stamp := $(core_stamp) $(deps_stamp)
 
-.PHONY: wheel docs bench-callbacks bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
+.PHONY: wheel docs bench-callbacks bench-links bench-shards bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens bench-long-job test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -160,6 +160,9 @@ bench-recovery: install  ## how long others wait when one dies or joins (RECOVER
 
 bench-backend: install  ## the backend of torch.distributed beside gloo (BACKEND_ARGS="--members 2 --sizes 1MiB")
 	@$(BIN)/python bench/python/backend.py $(BACKEND_ARGS)
+
+bench-long-job: install  ## what a long job leaves on disk, and what its audit takes (LONG_ARGS="--rounds 20000")
+	@$(BIN)/python bench/python/long_job.py $(LONG_ARGS)
 
 bench-tokens: install  ## how fast islands read token files, and what it costs (TOKENS_ARGS="--files 1 100")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/token_stream.py $(TOKENS_ARGS)

@@ -1,7 +1,7 @@
 # A coordinator and three islands as a Kubernetes JobSet (docs/deploy.md).
 #
 #   atoll certs init --job run7
-#   for n in 0 1 2; do atoll certs issue island-$n; done
+#   for n in 0 1 2; do atoll certs issue island-$n --days 365; done  # a new pod lacks renewals
 #   kubectl create secret generic run7-authority --from-file=certs/ca.pem --from-file=certs/ca.key
 #   kubectl create secret generic run7-coordinator --from-file=certs/coordinator
 #   for n in 0 1 2; do kubectl create secret generic run7-island-$n --from-file=certs/island-$n; done

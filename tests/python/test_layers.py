@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PURE = [
     "membership",
     "planning",
+    "pace.py",
     "data/ledger.py",
     "data/shards/audit.py",
     "data/shards/ledger.py",

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
 
+from atoll.rotation import Log
 from atoll.session.exit_hook import EXIT_NO_RESTART
 from atoll_launcher.islands import bootstrap
 from atoll_launcher.islands.exits import Exit
@@ -51,7 +51,7 @@ class _Child:
     label: str
     process: subprocess.Popen[bytes]
     output: int
-    log: BinaryIO
+    log: Log
     log_path: Path
     partial: bytes = b""
     traceback_at_s: float | None = None
@@ -126,14 +126,14 @@ class Children:
         self._loop.add_reader(output, self._read, child)
         return child
 
-    def _open_log(self, path: Path) -> BinaryIO:
+    def _open_log(self, path: Path) -> Log:
         try:
-            return path.open("ab", buffering=0)
+            return Log(path)
         except OSError as error:
             self._record_log_error(path, error)
-            return open(os.devnull, "wb", buffering=0)
+            return Log(Path(os.devnull))
 
-    def _write_log(self, log: BinaryIO, path: Path, data: bytes) -> None:
+    def _write_log(self, log: Log, path: Path, data: bytes) -> None:
         """Writes to a log. Errors are only recorded: a full disk must not stop the training."""
         try:
             log.write(data)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from atoll import rotation
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.watch.observer import RETRY_S, Observer
 from atoll_launcher.watch.plain import printable
@@ -152,10 +152,7 @@ def _parts(lines: Sequence[str]) -> Iterator[Sequence[str]]:
 def last_lines(path: Path, count: int) -> list[str]:
     """Returns the last `count` complete lines of a file, or no lines if it cannot be read."""
     try:
-        with path.open("rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            file.seek(max(0, size - TAIL_BYTES))
-            data = file.read()
+        data = rotation.tail(path, TAIL_BYTES)
     except OSError:
         return []
     whole = data[: data.rfind(b"\n") + 1]

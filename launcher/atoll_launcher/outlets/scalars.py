@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from atoll.pace import Pace
 from atoll_launcher.watch.events import Event, Kind
 
 JOB_FIELDS = ("loss", "tokens_per_s", "sync_s", "islands")
@@ -25,15 +27,19 @@ class Scalars:
 
 
 class Curves:
-    """Produces `job/FIELD` for the job and `FIELD/ISLAND` for each process, once per round."""
+    """Produces `job/FIELD` for the job and `FIELD/ISLAND` for each process.
+
+    A curve gets a point in each round, and in a long job by time. Every validation loss is kept.
+    """
 
     def __init__(self) -> None:
         self._rounds: dict[str, int] = {}
+        self._paces: dict[str, Pace] = defaultdict(Pace.of_records)
         self._validation: dict[str, float] = {}
 
     def handle(self, event: Event) -> Scalars | None:
         """Returns the new values in an event, if it has any."""
-        if event.kind is Kind.ROUND:
+        if event.kind is Kind.ROUND and self._paces[""].admits(event.time_s):
             values = {f"job/{name}": event.number(name) for name in JOB_FIELDS}
         elif event.kind is Kind.REPORT:
             values = self._new_values(event)
@@ -50,9 +56,10 @@ class Curves:
         label = f"{event.island}.{shard}" if shard else event.island
         values = {name: event.number(name) for name in ISLAND_FIELDS}
         validation = values.pop("validation_loss")
-        if values["round_s"] > 0 and self._rounds.get(label) != round_:
+        is_new = values["round_s"] > 0 and self._rounds.get(label) != round_
+        if is_new:
             self._rounds[label] = round_
-        else:
+        if not (is_new and self._paces[label].admits(event.time_s)):
             values.clear()
         if self._validation.get(label) != validation:
             values["validation_loss"] = self._validation[label] = validation

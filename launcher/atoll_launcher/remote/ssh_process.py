@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from atoll.rotation import Log
 from atoll_launcher.remote.up_commands import Command
 
 MAX_LINE_BYTES = 1 << 16
@@ -110,11 +111,11 @@ class SshProcess:
     async def _read(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdout is not None
         try:
-            log = self.log.open("ab", buffering=0)
+            log = Log(self.log)
         except OSError as error:
             self._on_line(f"atoll: cannot write {self.log}: {error.strerror}")
-            log = Path(os.devnull).open("wb", buffering=0)  # noqa: SIM115 - closed below
-        with log:
+            log = Log(Path(os.devnull))
+        with contextlib.closing(log):
             with contextlib.suppress(OSError):
                 log.write(f"=== {time.strftime('%Y-%m-%d %H:%M:%S')}\n".encode())
             while True:

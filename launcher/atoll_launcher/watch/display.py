@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
+from atoll.pace import Pace
 from atoll_launcher.islands.traces import TracebackFolder
 from atoll_launcher.watch.dashboard import Dashboard, advance, with_line
-from atoll_launcher.watch.events import Event, Kind
+from atoll_launcher.watch.events import Event, Kind, Progress
 from atoll_launcher.watch.plain import add_timestamp, plain_line, printable
 from atoll_launcher.watch.verdict import LocalVerdict
 
@@ -56,13 +57,14 @@ class Display(Protocol):
 
 
 class PlainDisplay:
-    """Prints one line for each event and, unless `quiet`, for each line of an island."""
+    """Prints the events, a long job's rounds by time, and unless `quiet` the islands' lines."""
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
         self._tracebacks = TracebackFolder()
         self._queue: queue.Queue[str | None] = queue.Queue(maxsize=QUEUE_LINES)
         self._dropped = 0
+        self._progress = Progress(Pace.of_lines)
         self._members: Sequence[str] = ()  # of the last view in which they were known
         self._thread = threading.Thread(target=self._write_loop, name="display", daemon=True)
         self._thread.start()
@@ -72,6 +74,10 @@ class PlainDisplay:
         return True
 
     def event(self, event: Event) -> None:
+        for one in self._progress.pass_on(event):
+            self._show(one)
+
+    def _show(self, event: Event) -> None:
         line = plain_line(event)
         if event.kind is Kind.VIEW:  # Skip a view whose members have not changed.
             members = event.names("members") or self._members
@@ -96,6 +102,8 @@ class PlainDisplay:
             self.flush(island)
 
     def close(self) -> None:
+        for held in self._progress.flush():
+            self._show(held)
         try:
             self._queue.put(None, timeout=CLOSE_S)
         except queue.Full:

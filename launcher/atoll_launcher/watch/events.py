@@ -13,11 +13,14 @@ import math
 import queue
 import signal
 import threading
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from atoll import rotation
+from atoll.pace import Pace
 from atoll_launcher.exit_codes import LauncherError
 
 logger = logging.getLogger(__name__)
@@ -25,6 +28,8 @@ logger = logging.getLogger(__name__)
 MAX_QUEUED_EVENTS = 100_000
 """At most this many unread events are kept, about 40 MB."""
 CLOSE_S = 2.0
+PART_BYTES = 256 << 20
+"""A job of a few islands writes less in a month, so that its readers see one growing file."""
 
 Value = str | int | float | bool | list[str] | None
 
@@ -120,21 +125,54 @@ def to_json(event: Event) -> str:
     return json.dumps(record, ensure_ascii=False)
 
 
+class Progress:
+    """Thins out the rounds and each process's reports by time (`atoll.pace`). Pure.
+
+    The latest of those that were held back precede any other event, so a reader knows the round in
+    which that happened, and the job's last.
+    """
+
+    def __init__(self, pace: Callable[[], Pace]) -> None:
+        self._paces: dict[tuple[str, int], Pace] = defaultdict(pace)
+        self._held: dict[tuple[str, int], Event] = {}
+
+    def pass_on(self, event: Event) -> list[Event]:
+        """Returns the events to show, now that this one has happened."""
+        if event.kind not in (Kind.ROUND, Kind.REPORT):
+            return [*self.flush(), event]
+        key = (event.island, event.integer("shard")) if event.kind is Kind.REPORT else ("", -1)
+        self._held.pop(key, None)
+        if self._paces[key].admits(event.time_s):
+            return [event]
+        self._held[key] = event
+        return []
+
+    def flush(self) -> list[Event]:
+        """Returns the events that are held back."""
+        held, self._held = self._held, {}
+        return [*held.values()]
+
+
 class EventsFile:
     """Writes events as JSON lines. The owner must close it.
 
     A background thread does the writing, so a slow reader of a named pipe does not block the job.
+    A pipe gets every event, and a file gets the progress of a long job by time.
     """
 
     def __init__(self, path: Path) -> None:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._file = path.open("wb", buffering=0)
+            if is_file := path.is_file() or not path.exists():
+                path.write_bytes(b"")
+                rotation.remove_parts(path)
+            self._file = rotation.Log(path, part_bytes=PART_BYTES, kept=None)
         except OSError as error:
             raise LauncherError(
                 f"cannot write {path}: {error.strerror}; choose another file with --events"
             ) from error
         self._path = path
+        self._progress = Progress(Pace.of_records) if is_file else None
         self._queue: queue.Queue[bytes | None] = queue.Queue(MAX_QUEUED_EVENTS)
         self._dropped = 0
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
@@ -142,6 +180,10 @@ class EventsFile:
 
     def write(self, event: Event) -> None:
         """Queues an event without blocking. If the queue is full, drops and counts it."""
+        for one in [event] if self._progress is None else self._progress.pass_on(event):
+            self._put(one)
+
+    def _put(self, event: Event) -> None:
         try:
             self._queue.put_nowait(to_json(event).encode() + b"\n")
         except queue.Full:
@@ -149,6 +191,8 @@ class EventsFile:
 
     def close(self) -> None:
         """Waits briefly for the queue to drain, and warns if events were lost."""
+        for held in [] if self._progress is None else self._progress.flush():
+            self._put(held)
         with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=CLOSE_S)
         self._thread.join(CLOSE_S)
@@ -162,11 +206,10 @@ class EventsFile:
             )
 
     def _run(self) -> None:
-        with self._file:
+        with contextlib.closing(self._file):
             while (line := self._queue.get()) is not None:
                 try:
-                    while line:
-                        line = line[self._file.write(line) :]
+                    self._file.write(line)
                 except OSError as error:
                     logger.error("cannot write %s any more: %s", self._path, error.strerror)
                     return

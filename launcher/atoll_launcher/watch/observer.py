@@ -339,6 +339,8 @@ class Observer:
             if peer.HasField("report") and self._reports.get(peer.info.id) != raw:
                 self._reports[peer.info.id] = raw
                 self._on_event(report_event(peer, now_s))
+        present = {peer.info.id for peer in status.peers}
+        self._reports = {peer: raw for peer, raw in self._reports.items() if peer in present}
         self.departures = departures(status, now_s)
         self._update_verdict(status, now_s)
         self._on_status(status)

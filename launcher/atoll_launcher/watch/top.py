@@ -16,13 +16,14 @@ from pathlib import Path
 
 import grpc.aio
 
+from atoll.pace import Pace
 from atoll.pb import control_pb2 as pb
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.outlets.outlets import open_outlets
 from atoll_launcher.watch.dashboard import Dashboard, advance
-from atoll_launcher.watch.events import Event, EventSink, Kind
+from atoll_launcher.watch.events import Event, EventSink, Kind, Progress
 from atoll_launcher.watch.links import links_of, names_of
 from atoll_launcher.watch.observer import CALL_TIMEOUT_S, Observer, find_leader
 from atoll_launcher.watch.plain import add_timestamp, plain_line
@@ -73,6 +74,7 @@ class Top:
         self._status_s = time.monotonic()
         self._observer = Observer(address, self._on_event, self._on_status, identity=identity)
         self._quit = asyncio.Event()
+        self._progress = Progress(Pace.of_lines)
 
     async def run(self) -> None:
         """Follows the job until the user quits."""
@@ -137,10 +139,10 @@ class Top:
         self._state = replace(self._state, dashboard=dashboard, verdict=self._observer.verdict)
         if self._outlets is not None:
             self._outlets.write(event)
-        line = None if self._is_interactive else plain_line(event)
-        if line is not None:
+        for one in () if self._is_interactive else self._progress.pass_on(event):
             try:
-                print(add_timestamp(line, event.time_s), flush=True)
+                if (line := plain_line(one)) is not None:
+                    print(add_timestamp(line, one.time_s), flush=True)
             except BrokenPipeError:
                 self._quit.set()
         # An embedded coordinator may be gone before the next status. Replayed events do not count.

@@ -50,6 +50,7 @@ from atoll.membership.messages import (
     Refused,
     Register,
 )
+from atoll.pace import Pace
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback
 from atoll.trust.names import Role
@@ -104,6 +105,7 @@ class CoordinatorServer:
         self._streams: dict[int, PeerStream] = {}
         self._numbers = itertools.count(1)
         self._encoder = Encoder()
+        self._round_lines = Pace.of_lines()
         self._new_event = asyncio.Event()
         self._status_stale = False
         self._stopping = False
@@ -268,7 +270,8 @@ class CoordinatorServer:
             case Close(stream=number):
                 self._close(number)
             case Publish(event=job_event):
-                logger.info("%s", job_event.message)
+                if job_event.kind != "round" or self._round_lines.admits(job_event.at_s):
+                    logger.info("%s", job_event.message)
                 self.metrics.observe_event(job_event)
                 self._overview.record_event(job_event, job_event.at_s + self._unix_minus_machine_s)
                 self._status_stale = True

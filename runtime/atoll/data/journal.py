@@ -2,25 +2,26 @@
 
 The first process of an island writes `ledger-<island>.jsonl` to its log folder; the others write
 `ledger-<island>.<shard>.jsonl`. All record the same rounds. `audit` checks that they agree and that
-every position was used exactly once per pass.
+every position was used exactly once per pass. Older lines are compressed (`atoll.rotation`).
 """
 
 from __future__ import annotations
 
-import errno
+import bisect
+import itertools
 import json
 import logging
-import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from atoll import rotation
+from atoll.data.auditor import RoundAudit, SampleAudit
 from atoll.data.extent import Extent
 from atoll.data.ledger import Span
-from atoll.data.shards.audit import audit_source
 from atoll.data.shards.items import ShardPiece, piece_from_json, piece_to_json
 
 logger = logging.getLogger(__name__)
@@ -110,7 +111,10 @@ def line_of(entry: Entry | Restart) -> str:
 
 def parse(line: str) -> Entry:
     """Decodes an entry's line. Raises ValueError, KeyError or TypeError if it is malformed."""
-    value = json.loads(line)
+    return _entry_of(json.loads(line))
+
+
+def _entry_of(value: Any) -> Entry:
     return Entry(
         time_s=float(value["time"]),
         round=int(value["round"]),
@@ -140,12 +144,7 @@ def append(folder: Path, island: str, entry: Entry | Restart, shard: int = 0) ->
     name = f"{island}.{shard}" if shard else island
     path = folder / f"ledger-{name}.jsonl"
     try:
-        with path.open("ab", buffering=0) as file:
-            old_size = file.tell()
-            data = line_of(entry).encode() + b"\n"
-            if file.write(data) != len(data):  # The disk is full; remove the partial line.
-                file.truncate(old_size)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        rotation.append(path, line_of(entry).encode() + b"\n")
     except OSError as error:
         _warn_once(path, error.strerror)
 
@@ -157,7 +156,10 @@ def _warn_once(path: Path, cause: str | None) -> None:
 
 def restart_of(line: str) -> Restart | None:
     """Decodes a restart's line. Returns None if the line holds an entry."""
-    value = json.loads(line)
+    return _restart_of(json.loads(line))
+
+
+def _restart_of(value: Any) -> Restart | None:
     if "restored" not in value:
         return None
     round_, created_s = value.get("skipped", (0, 0.0))
@@ -172,15 +174,34 @@ def restart_of(line: str) -> Restart | None:
 def record_of(line: bytes) -> Entry | Restart:
     """Parses a line of either kind. Raises ValueError."""
     try:
-        return restart_of(line.decode()) or parse(line.decode())
+        value = json.loads(line.decode())
+        return _restart_of(value) or _entry_of(value)
     except (KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise ValueError(f"a field is missing or wrong: {error!r}") from None
+
+
+def record_at(path: Path, number: int, line: bytes) -> Entry | Restart:
+    """Parses line `number` of a journal. Raises ValueError, which names the line."""
+    try:
+        return record_of(line)
+    except ValueError as error:
+        raise ValueError(f"{path}, line {number}: {error}") from None
+
+
+def files_in(*folders: Path) -> dict[str, Path]:
+    """Returns the journals' files in these log folders, with the keys of `read`."""
+    return {
+        path.stem.removeprefix("ledger-") + (f" ({number})" if number else ""): path
+        for number, folder in enumerate(folders)
+        for path in rotation.matching(folder, "ledger-*.jsonl")
+    }
 
 
 def read(*folders: Path) -> dict[str, list[Entry]]:
     """Returns a job's journals, keyed by `island`, `island.1`, ... for an island's processes.
 
-    Omits rounds that a restart made void, and a last line that a kill truncated.
+    Omits rounds that a restart made void, and a last line that a kill truncated. All rounds are
+    held in memory, which `atoll audit` avoids.
 
     Args:
         folders: The log folder of each run of the job. Keys from the second folder on end with the
@@ -188,43 +209,45 @@ def read(*folders: Path) -> dict[str, list[Entry]]:
     """
     journals: dict[str, list[Entry]] = {}
     restarts: list[Restart] = []
-    for number, folder in enumerate(folders):
-        for path in sorted(folder.glob("ledger-*.jsonl")):
-            entries = []
-            for index, line in enumerate(path.read_bytes().split(b"\n")[:-1], 1):
-                try:
-                    record = record_of(line)
-                except ValueError as error:
-                    raise ValueError(f"{path}, line {index}: {error}") from None
-                if isinstance(record, Restart):
-                    restarts.append(record)
-                else:
-                    entries.append(record)
-            island = path.stem.removeprefix("ledger-")
-            journals[island if number == 0 else f"{island} ({number})"] = entries
+    for island, path in files_in(*folders).items():
+        lines = enumerate((line for _, line in rotation.lines(path)), 1)
+        records = [record_at(path, number, line) for number, line in lines if line.endswith(b"\n")]
+        restarts += [record for record in records if isinstance(record, Restart)]
+        journals[island] = [record for record in records if isinstance(record, Entry)]
     return {island: drop_void_entries(entries, restarts) for island, entries in journals.items()}
 
 
 def drop_void_entries(entries: Iterable[Entry], restarts: Sequence[Restart]) -> list[Entry]:
-    """Returns the entries that no later restart has made void.
+    """Returns the entries that no later restart has made void."""
+    return [*filter(None, map(Restarts(restarts).apply, entries))]
+
+
+class Restarts:
+    """Decides which entries a job's restarts have made void.
 
     This compares timestamps, so the clock skew between islands must be shorter than a restart.
     """
-    in_order = sorted(restarts, key=lambda restart: restart.time_s)
-    return [kept for entry in entries if (kept := _after_restarts(entry, in_order)) is not None]
 
+    def __init__(self, restarts: Iterable[Restart]) -> None:
+        self._restarts = sorted(restarts, key=lambda restart: restart.time_s)
+        self._times_s = [restart.time_s for restart in self._restarts]
+        backwards = (restart.restored for restart in reversed(self._restarts))
+        self._lowest_from = [*itertools.accumulate(backwards, min)][::-1]
 
-def _after_restarts(entry: Entry, restarts: Sequence[Restart]) -> Entry | None:
-    """Returns the entry, marked if its samples were skipped, or None if they were used again."""
-    counts_in = entry.round  # the first round whose data position includes its samples
-    for restart in restarts:
-        if entry.time_s < restart.time_s and counts_in > restart.restored:
-            last_round, created_s = restart.skipped or (0, 0.0)
-            if counts_in > last_round or entry.time_s > created_s:
-                return None
-            entry = replace(entry, skipped_s=entry.skipped_s or restart.time_s)
-            counts_in = restart.restored + 1
-    return entry
+    def apply(self, entry: Entry) -> Entry | None:
+        """Returns the entry, marked if its samples were skipped, or None if it is void."""
+        later = bisect.bisect_right(self._times_s, entry.time_s)
+        if later == len(self._restarts) or entry.round <= self._lowest_from[later]:
+            return entry
+        counts_in = entry.round  # the first round whose data position includes its samples
+        for restart in self._restarts[later:]:
+            if counts_in > restart.restored:
+                last_round, created_s = restart.skipped or (0, 0.0)
+                if counts_in > last_round or entry.time_s > created_s:
+                    return None
+                entry = replace(entry, skipped_s=entry.skipped_s or restart.time_s)
+                counts_in = restart.restored + 1
+        return entry
 
 
 def audit(
@@ -246,57 +269,15 @@ def audit(
         shards: For a stream, in place of `samples`: its shard count, or one count per source.
     """
     problems: list[str] = []
-    rounds: dict[int, tuple[str, Entry]] = {}
-    by_shard: dict[tuple[int, int], tuple[str, Entry]] = {}
-    skipped: dict[tuple[float, int], Entry] = {}
-    for island, entries in journals.items():
-        for entry in entries:
-            if entry.skipped_s:
-                skipped[entry.skipped_s, entry.round] = entry
-                continue
-            # Peer ids and parameters differ between shard groups.
-            first, known = by_shard.setdefault((entry.shard, entry.round), (island, entry))
-            if (known.digest, known.used, known.read) != (entry.digest, entry.used, entry.read):
-                problems.append(f"round {entry.round}: {first} and {island} differ")
-            first, known = rounds.setdefault(entry.round, (island, entry))
-            mine, theirs = (
-                (e.data_epoch, sorted(e.spans), sorted(map(str, e.read.values())))
-                for e in (entry, known)
-            )
-            if known.shard != entry.shard and mine != theirs:
-                problems.append(f"round {entry.round}: {first} and {island} used other samples")
-    for number in range(1, max(rounds, default=0) + 1):
-        if number not in rounds:
-            problems.append(f"round {number}: nobody has it")
-    counted = [*(entry for _, entry in rounds.values()), *skipped.values()]
-    if shards is not None:
-        sizes = enumerate([shards] if isinstance(shards, int) else shards)
-        sources = [(size, [entry.pieces(at) for entry in counted]) for at, size in sizes]
-    elif samples is not None:  # A data set is a stream of one shard, whose length is known.
-        read = [[ShardPiece(place=data_epoch, length=samples) for data_epoch in range(passes)]]
-        read += [[*_split_by_pass(*s, e.data_epoch, samples)] for e in counted for s in e.spans]
-        sources = [(1, read)]
-    else:
-        raise ValueError("audit needs samples, or shards of a stream")
-    positions: Counter[int] = Counter()
-    for size, read in sources:
-        used, found = audit_source(read, shards=size, passes=passes, left=left)
-        positions.update(used)
-        problems += found
+    rounds, data = RoundAudit(problems.append), SampleAudit(samples=samples, shards=shards)
+    positions = Counter(dict.fromkeys(range(passes) if shards is None else (), 0))
+    named = [(island, entry) for island, entries in journals.items() for entry in entries]
+    for island, entry in sorted(named, key=lambda pair: pair[1].round):
+        for data_epoch, count in data.add(entry) if rounds.add(island, entry) else ():
+            positions[data_epoch] += count
     return Audit(
-        rounds=len(rounds),
+        rounds=rounds.rounds,
         positions=dict(sorted(positions.items())),
-        problems=tuple(problems),
-        skipped_rounds=len(skipped),
+        problems=(*problems, *data.problems(passes=passes, left=left)),
+        skipped_rounds=rounds.skipped_rounds,
     )
-
-
-def _split_by_pass(begin: int, end: int, data_epoch: int, samples: int) -> Iterator[ShardPiece]:
-    """Splits a span into a piece for each pass, mapping negative positions to earlier passes."""
-    while begin < 0 and data_epoch > 0:
-        cut = min(end, 0)
-        yield from _split_by_pass(begin + samples, cut + samples, data_epoch - 1, samples)
-        begin = cut
-        if begin == end:
-            return
-    yield ShardPiece(place=data_epoch, start=begin, count=end - begin, length=samples)

@@ -7,6 +7,7 @@ import logging
 from pathlib import Path
 from urllib.parse import quote
 
+from atoll import rotation
 from atoll.errors import MisuseError
 from atoll.rounds.course.settings import SLOW, Settings, check
 from atoll.rounds.course.state import RoundPlan
@@ -20,8 +21,8 @@ def append(folder: Path, island: str, plans: list[RoundPlan]) -> None:
     """Adds a line for each round to the island's file. A full disk does not end training."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with (folder / f"decisions-{quote(island, safe='')}.jsonl").open("a") as file:
-            file.writelines(json.dumps({"round": one.round, **one.changed}) + "\n" for one in plans)
+        text = "".join(json.dumps({"round": one.round, **one.changed}) + "\n" for one in plans)
+        rotation.append(folder / f"decisions-{quote(island, safe='')}.jsonl", text.encode())
     except OSError as error:
         logger.debug("a decision is not recorded: %s", error)
 
@@ -29,11 +30,14 @@ def append(folder: Path, island: str, plans: list[RoundPlan]) -> None:
 def read(path: Path) -> dict[int, Settings]:
     """Returns the settings by round, from a file or all of a folder's. Raises MisuseError."""
     found: dict[int, Settings] = {}
-    for file in sorted(path.glob("decisions-*.jsonl")) if path.is_dir() else [path]:
+    distinct: dict[str, Settings] = {}  # A month has millions of rounds, and far fewer settings.
+    for file in rotation.matching(path, "decisions-*.jsonl") if path.is_dir() else [path]:
         try:
-            for line in filter(str.strip, file.read_text("utf-8-sig").splitlines()):
+            texts = (data.decode("utf-8-sig") for _, data in rotation.lines(file))
+            for line in (line for text in texts for line in text.splitlines() if line.strip()):
                 settings = json.loads(line)
-                found[int(settings.pop("round"))] = settings
+                round_ = int(settings.pop("round"))
+                found[round_] = distinct.setdefault(repr(settings), settings)
                 check({name: settings[name] for name in NAMES}, NAMES)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise MisuseError(f"replay: {file} is not a record of decisions: {error}") from None

@@ -13,6 +13,7 @@ import logging
 from collections import deque
 from pathlib import Path
 
+from atoll import rotation
 from atoll.errors import MisuseError
 from atoll.text_files import decode_text
 
@@ -49,6 +50,7 @@ class Writer:
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._path.write_bytes(b"")
+            rotation.remove_parts(self._path)
         except OSError as error:
             raise MisuseError(f"the record of exchanges cannot be written: {error}") from None
 
@@ -57,8 +59,7 @@ class Writer:
         if self._is_broken:
             return
         try:
-            with self._path.open("a", encoding="utf-8") as file:
-                file.write(json.dumps([moment, action.value, op]) + "\n")
+            rotation.append(self._path, json.dumps([moment, action.value, op]).encode() + b"\n")
         except OSError as error:
             self._is_broken = True
             logger.warning("the record of exchanges ends at op %d: %s", op, error)
@@ -68,7 +69,8 @@ def read(path: str, island: str) -> deque[Entry]:
     """Returns the entries of a record. Raises MisuseError if it is unreadable or malformed."""
     file = _path_of(path, island)
     try:
-        lines = map(json.loads, filter(str.strip, decode_text(file.read_bytes()).splitlines()))
+        text = decode_text(rotation.read_bytes(file))
+        lines = map(json.loads, filter(str.strip, text.splitlines()))
         return deque((int(moment), Action(action), int(op)) for moment, action, op in lines)
     except (OSError, ValueError, TypeError) as error:
         raise MisuseError(f"{file} is not a record of exchanges: {error}") from None
