@@ -10,7 +10,8 @@ import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
-from atoll.membership.exile import EXILE_EPOCH
+from atoll.errors import AtollError, Expelled
+from atoll.membership.exile import EXILE_EPOCH, MAY_COME_BACK
 from atoll.membership.messages import Departure, Endpoint, Heartbeat, LinkFigures, PeerId
 from atoll.membership.peer import PeerMachine
 from atoll.membership.peer_events import (
@@ -74,6 +75,7 @@ class Process:
             shard=shard,
             shards=job.shards,
         )
+        self._is_renewed = former is not None
         if former is not None:
             self.machine.succeed(former.machine)
         self.exile: ExileChecks | None = None
@@ -208,12 +210,19 @@ class Process:
             case PeerEnded(error=error):
                 if self.secret == self.job.secret:  # otherwise its job was lost with the store
                     self._checks.on_ended(self.id, self.machine.view, error)
-                if self.job.comes_back and self.machine.was_cut_off and not self.machine.is_settled:
+                if self._tries_again(error):
                     self.world.after(0.001, lambda: self.job.renew(self))
                 else:
                     self.world.after(0.001, self.die)
             case _:
                 assert_never(action)
+
+    def _tries_again(self, error: AtollError) -> bool:
+        """Mirrors `Comeback`, which repeats an attempt to enter that an outage has ended."""
+        if not self.job.comes_back or self.machine.is_settled:
+            return False
+        may_return = isinstance(error, Expelled) and Departure(error.reason) in MAY_COME_BACK
+        return may_return if self._is_renewed else self.machine.was_cut_off
 
     def _command(self, action: Callable[[], None]) -> None:
         self._to_engine.push(lambda: self.deliver(action))
@@ -317,7 +326,7 @@ class Process:
     def _take_value(self, sender: PeerId, sent: IslandValue) -> None:
         values, island = self._gathers.setdefault(sent.tag, {}), self.engine.island or (self.id,)
         values[sender] = sent.value
-        if len(values) == len(island):
+        if values.keys() == set(island):
             self.feed(EngineGathered(values=tuple(values[peer] for peer in island)))
 
     # --- the program ------------------------------------------------------------------------------

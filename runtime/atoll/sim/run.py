@@ -9,6 +9,7 @@ from functools import partial
 
 from atoll.membership.steering import Order
 from atoll.sim.checks import Violation
+from atoll.sim.comebacks import SiteOutages
 from atoll.sim.faults import FaultInjector
 from atoll.sim.job import SimulatedJob
 from atoll.sim.outages import Outage
@@ -36,6 +37,8 @@ ORDERS = (
 )
 OUTAGE_EVERY = 11
 """In one seed of this many, the coordinator's line then goes down for a long time."""
+COMEBACKS_EVERY = 13
+"""In one of this many, the islands' lines go down, and their programs come back in place."""
 STEADY_S = 2.0
 LAST_FAULT_S = 3.0
 """The faults that were under way when all was mended have ended after this time."""
@@ -54,6 +57,7 @@ class Summary:
     told: int  # counts the installs that carried link figures
     epochs: int
     lost_stores: int
+    comebacks: int
     took_s: float  # simulated
     healed_after_s: float
 
@@ -95,6 +99,11 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
             _wait_for_progress(world, job)
             Outage(job, random.Random(f"outage {seed}")).run()
             _wait_for_progress(world, job)
+        if seed % COMEBACKS_EVERY == COMEBACKS_EVERY - 1:
+            world.run_until(world.now_s + LAST_FAULT_S)
+            _wait_for_progress(world, job)
+            SiteOutages(job, random.Random(f"comebacks {seed}")).run()
+            _wait_for_progress(world, job)
     except Violation as violation:
         text = f"{violation}\n  at {world.now_s:.4f} s; python -m atoll.sim --seed {seed} --trace"
         raise Violation(text) from None
@@ -107,6 +116,7 @@ def simulate(seed: int, *, trace: Callable[[str], None] | None = None) -> Summar
         told=job.checks.told,
         epochs=job.machine.view.epoch,
         lost_stores=job.lost_stores,
+        comebacks=job.comebacks,
         took_s=world.now_s,
         healed_after_s=healed_after_s,
     )

@@ -9,10 +9,12 @@ import pytest
 
 from atoll.membership import answers, coordinator, losses, next_view, op_numbers, peer, view_change
 from atoll.membership.events import Snapshot
+from atoll.membership.exile import Exile
 from atoll.membership.messages import (
     UNASKED,
     ChangeKind,
     CoordinatorMessage,
+    Counters,
     Departure,
     Fence,
     Fenced,
@@ -24,6 +26,7 @@ from atoll.membership.messages import (
 from atoll.membership.missing_links import MissingLinks
 from atoll.membership.op_numbers import IssuedView
 from atoll.membership.outage import is_excused
+from atoll.membership.peer_events import PeerAction
 from atoll.membership.records import IslandRecord, Peer, Phase
 from atoll.membership.state import State
 from atoll.membership.state_parts import Views
@@ -263,7 +266,12 @@ def an_outage_excuses_the_dead(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def an_expelled_process_ends(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(peer, "MAY_COME_BACK", frozenset())
+
+
 ALL: list[Mutation] = [
+    an_expelled_process_ends,
     the_coordinator_never_suspects_itself,
     an_outage_excuses_the_dead,
     the_fence_is_skipped,
@@ -391,7 +399,18 @@ def one_shard_that_holds_the_state_is_enough(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(coordinator.CoordinatorMachine, "_hold", mutant)
 
 
+def an_exile_keeps_an_op_that_is_only_started(patch: pytest.MonkeyPatch) -> None:
+    original = Exile.fenced
+
+    def mutant(self: Exile, progress: Mapping[int, Counters]) -> list[PeerAction]:
+        started = {at: replace(one, committed=one.started) for at, one in progress.items()}
+        return original(self, started)
+
+    patch.setattr(Exile, "fenced", mutant)
+
+
 SHARDS: list[Mutation] = [
+    an_exile_keeps_an_op_that_is_only_started,
     an_island_joins_with_a_shard_missing,
     the_rest_of_a_lost_island_is_kept,
     a_shard_group_decides_alone,

@@ -25,6 +25,8 @@ REGRESSION_SEEDS = [
 STORE_LOST = 261
 MUTANT_SEEDS = 1_500
 FIRST_SEEDS = {
+    "an_expelled_process_ends": 38,
+    "an_exile_keeps_an_op_that_is_only_started": 12,
     "the_coordinator_never_suspects_itself": 10,
     "an_outage_excuses_the_dead": 10,
     "the_fence_is_skipped": 22,
