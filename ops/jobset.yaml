@@ -47,6 +47,7 @@ spec:
                     - --authority=/authority
                   ports:
                     - containerPort: 7000
+                    - containerPort: 7001  # relays between islands that cannot dial each other
                   volumeMounts:
                     - {name: state, mountPath: /state}
                     - {name: tls, mountPath: /tls, readOnly: true}
@@ -84,8 +85,10 @@ spec:
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_LINK_PORT, value: "7100"}  # to 7107, one for each process
                     - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
+                    # For islands outside the cluster: HOST:PORT of a Service that maps these ports.
                     - name: ATOLL_ADVERTISE_HOST
                       valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   volumeMounts:
@@ -122,6 +125,7 @@ spec:
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_LINK_PORT, value: "7100"}  # to 7107, one for each process
                     - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
                     - name: ATOLL_ADVERTISE_HOST
@@ -160,6 +164,7 @@ spec:
                   env:
                     - {name: ATOLL_TLS_DIR, value: /tls}
                     - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+                    - {name: ATOLL_LINK_PORT, value: "7100"}  # to 7107, one for each process
                     - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
                     - {name: ATOLL_LEAVE_S, value: "45"}
                     - name: ATOLL_ADVERTISE_HOST

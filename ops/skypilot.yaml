@@ -3,13 +3,15 @@
 #   sky jobs launch ops/skypilot.yaml --env COORDINATOR=coord.example:7000 \
 #     --secret ATOLL_TOKEN=$(atoll token --enroll coord.example:7000 --island palm --ttl 1h)
 #
-# The instances reach one another under their private addresses: keep them in one network.
+# An instance opens a port for each of up to eight processes, and advertises the address at which the
+# coordinator sees it. If a router maps these ports, add --env ATOLL_ADVERTISE_HOST=HOST:PORT.
 # A token is good once. An instance that takes the place of a lost one needs another: launch it again.
 name: atoll-island
 resources:
   infra: aws  # or gcp, azure; the same as ATOLL_SPOT below
   use_spot: true
   accelerators: A100:1
+  ports: 7100-7107
 workdir: .
 envs:
   COORDINATOR: ""
@@ -18,6 +20,7 @@ envs:
   PYTHON_VERSION: "3.12"
   TORCH: torch==2.11.0  # one that the image's driver supports
   ATOLL_SPOT: aws
+  ATOLL_LINK_PORT: "7100"  # the first of resources.ports
 secrets:
   ATOLL_TOKEN: null
 setup: |
@@ -33,7 +36,6 @@ run: |
   : "${COORDINATOR:?HOST:PORT of the coordinator}"
   export PATH="$HOME/atoll-env/bin:$PATH"
   export ATOLL_BIND_HOST=0.0.0.0
-  export ATOLL_ADVERTISE_HOST="$(hostname -I | cut -d' ' -f1)"
   # GCP and Azure give their notice 30 s before the end, AWS 120 s.
   export ATOLL_LEAVE_S=25
   exec atoll run --join "$COORDINATOR" --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" --plain "$SCRIPT"

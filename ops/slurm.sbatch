@@ -5,6 +5,10 @@
 #
 # TLS is a folder on the shared file system with one identity a node, made where the authority is:
 #   for n in 0 1 2 3; do atoll certs issue node-$n --out $HOME/certs/node-$n; done
+#
+# If other sites dial through a firewall, open a port for each process from N on every node, and add
+# ATOLL_LINK_PORT=N to --export. A node then advertises the address that the coordinator sees, or the
+# HOST[:PORT] in its line of the file that ADVERTISE names. ATOLL_MAX_RATE caps what each node sends.
 #SBATCH --job-name=atoll
 #SBATCH --ntasks-per-node=1
 # Options of sbatch override these. Without the last two a task may get one core and its memory.
@@ -32,7 +36,11 @@ export COORDINATOR TLS
 code=0
 srun --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
   address=$(hostname -I | cut -d" " -f1)
-  export ATOLL_BIND_HOST=0.0.0.0 ATOLL_ADVERTISE_HOST="$address"
+  outside=${ADVERTISE:+$(sed -n "$((SLURM_NODEID + 1))p" "$ADVERTISE")}
+  export ATOLL_BIND_HOST=0.0.0.0
+  if [[ -n $outside || -z $ATOLL_LINK_PORT ]]; then
+    export ATOLL_ADVERTISE_HOST="${outside:+$outside,}$address"
+  fi
   export ATOLL_TLS_DIR="$TLS/node-$SLURM_NODEID"
   processes="${NPROC:-${SLURM_GPUS_ON_NODE:-1}}"
   atoll run --join "$COORDINATOR" --nproc-per-node "$processes" --plain \

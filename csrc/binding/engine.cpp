@@ -60,12 +60,15 @@ std::unique_ptr<PyEngine> create(const py::bytes& peer, const py::bytes& secret,
                                  double repair_grace, double keepalive, bool checksums,
                                  const std::string& tls_certificate, const std::string& tls_key,
                                  const std::string& tls_authorities, const std::string& congestion,
-                                 unsigned threads, const std::string& compress) {
+                                 unsigned threads, const std::string& compress,
+                                 std::uint16_t advertised_port, std::size_t max_tunnels) {
   EngineOptions options;
   options.self = to_peer(peer);
   options.secret = to_secret(secret);
   options.bind_host = bind_host;
   options.bind_port = bind_port;
+  options.advertised_port = advertised_port;
+  options.max_tunnels = max_tunnels;
   options.connections = connections;
   options.heartbeat = to_nanos(heartbeat, "heartbeat_s");
   options.silence = to_nanos(silence, "silence_s");
@@ -113,19 +116,34 @@ void define_membership(PyClass& engine) {
       .def(
           "dial",
           [](PyEngine& self, const py::bytes& peer, const PyEndpoints& endpoints,
-             const Names& names) {
-            self.engine().dial(to_peer(peer), to_endpoints(endpoints), names);
+             const Names& names, std::uint32_t max_connections) {
+            self.engine().dial(to_peer(peer), to_endpoints(endpoints), names, max_connections);
           },
-          py::arg("peer"), py::arg("endpoints"), py::kw_only(), py::arg("names") = Names{})
+          py::arg("peer"), py::arg("endpoints"), py::kw_only(), py::arg("names") = Names{},
+          py::arg("max_connections") = 0)
       .def(
           "dial",
           [](PyEngine& self, const py::bytes& peer, const PyEndpoints& endpoints,
-             const py::bytes& relay, const py::bytes& ticket, const Names& names) {
+             const py::bytes& relay, const py::bytes& ticket, const Names& names,
+             std::uint32_t max_connections) {
             self.engine().dial(to_peer(peer), to_endpoints(endpoints), to_peer(relay),
-                               to_ticket(ticket), names);
+                               to_ticket(ticket), names, max_connections);
           },
           py::arg("peer"), py::arg("endpoints"), py::arg("relay"), py::arg("ticket"), py::kw_only(),
-          py::arg("names") = Names{})
+          py::arg("names") = Names{}, py::arg("max_connections") = 0)
+      .def(
+          "limit_rate",
+          [](PyEngine& self, double bytes_per_s, const std::vector<py::bytes>& exempt) {
+            if (bytes_per_s != 0 && !(bytes_per_s >= 1)) {
+              throw py::value_error("bytes_per_s must be 0, or at least 1");
+            }
+            std::vector<PeerId> peers;
+            for (const py::bytes& peer : exempt) {
+              peers.push_back(to_peer(peer));
+            }
+            self.engine().limit_rate(bytes_per_s, std::move(peers));
+          },
+          py::arg("bytes_per_s"), py::arg("exempt") = std::vector<py::bytes>())
       .def(
           "carry",
           [](PyEngine& self, const py::bytes& one, const py::bytes& other,
@@ -222,7 +240,8 @@ void define_engine(py::module_& module) {
            py::arg("keepalive_s") = 15.0, py::arg("checksums") = false,
            py::arg("tls_certificate") = "", py::arg("tls_key") = "",
            py::arg("tls_authorities") = "", py::arg("congestion") = "", py::arg("threads") = 1,
-           py::arg("compress") = "auto")
+           py::arg("compress") = "auto", py::arg("advertised_port") = 0,
+           py::arg("max_tunnels") = limits::kMaxTunnels)
       .def_property_readonly("port", [](PyEngine& self) { return self.engine().port(); })
       .def_property_readonly("event_fd", [](PyEngine& self) { return self.engine().event_fd(); })
       .def(

@@ -36,6 +36,7 @@ from atoll_launcher.settings import (
     default_advertise_host,
     load_settings,
     option_name,
+    option_variables,
 )
 from atoll_launcher.storage.audit_command import audit
 from atoll_launcher.storage.export_command import export
@@ -115,6 +116,9 @@ def cli() -> None:
 @_option("min_islands", type=int, metavar="N")
 @_option("job", metavar="NAME")
 @_option("listen", metavar="HOST:PORT")
+@_option("relay_port", type=int, metavar="PORT")
+@_option("relay_advertise", metavar="HOST:PORT")
+@_option("no_relay", is_flag=True)
 @_option("max_restarts", type=int, metavar="N")
 @_option("hang_s", type=float, metavar="SECONDS")
 @_option("threads", type=int, metavar="N")
@@ -134,9 +138,21 @@ def cli() -> None:
 @TLS
 @click.option(
     "--advertise",
-    metavar="HOST[,HOST]",
+    metavar="HOST[:PORT][,...]",
     help="Address at which others dial this machine's islands, which then listen on all "
-    "interfaces.",
+    "interfaces. PORT is the outside port that a router maps to the first of them.",
+)
+@click.option(
+    "--link-port",
+    type=int,
+    metavar="N",
+    help="This machine's processes listen for other islands on N, N + 1, ...; not set: on the "
+    "port of --advertise, or else on any.",
+)
+@click.option(
+    "--max-rate",
+    metavar="RATE",
+    help="The most that each island sends to the others, such as 100mbit or 12MB/s.",
 )
 @_option("log_dir", type=Path, metavar="DIR")
 @_option("no_local_checkpoints", is_flag=True)
@@ -160,6 +176,8 @@ def run(
     token_file: str | None,
     tls: Path | None,
     advertise: str | None,
+    link_port: int | None,
+    max_rate: str | None,
     elastic: bool,
     workers: int | None,
     module: bool,
@@ -185,6 +203,7 @@ def run(
         _check_join(join, given)
     if tls is not None:  # The islands inherit the variable.
         os.environ["ATOLL_TLS_DIR"] = str(tls.resolve())
+    os.environ.update(option_variables(link_port=link_port, max_rate=max_rate))
     settings = load_settings(config, os.environ, given)
     if join is None and settings.run.value.nnodes > 1:
         raise click.UsageError(
@@ -217,7 +236,8 @@ def _check_join(join: str, given: dict[str, object]) -> None:
         parse_addresses(join)
     except ValueError as error:
         raise click.UsageError(f"--join {join}: {error}") from None
-    for key in ("listen", "min_islands", "store", "authority"):
+    relaying = ("relay_port", "relay_advertise", "no_relay")
+    for key in ("listen", "min_islands", "store", "authority", *relaying):
         if key in given:
             raise click.UsageError(
                 f"{option_name(key)} configures the coordinator and cannot be combined with "
@@ -268,6 +288,9 @@ def _check_join(join: str, given: dict[str, object]) -> None:
     is_flag=True,
     help="Listen beyond this machine without certificates, on a network that you trust.",
 )
+@click.option("--relay-port", type=int, metavar="PORT", help=HELP["relay_port"])
+@click.option("--relay-advertise", metavar="HOST:PORT", help=HELP["relay_advertise"])
+@click.option("--no-relay", is_flag=True, help=HELP["no_relay"])
 def coordinator(**options: Any) -> int:
     """Run a coordinator by itself, for islands that join it."""
     from atoll.coordinator import serve

@@ -19,6 +19,7 @@ from atoll.config import (
     PREFIX,
     Loaded,
     SessionSettings,
+    advertised_hosts,
     load,
     parse_address,
     parse_hosts,
@@ -27,6 +28,7 @@ from atoll.config import (
     unknown_variables,
     variables,
 )
+from atoll.control.relay_options import RelaySettings
 from atoll.errors import ConfigError
 from atoll.trust.exposure import is_loopback
 from atoll_launcher.islands.accelerator_shares import IslandAccelerators
@@ -39,6 +41,7 @@ TOKEN_VARIABLE = "ATOLL_TOKEN"
 # The launcher decides these for every island.
 SET_BY_LAUNCHER = frozenset(
     {"coordinator", "job", "island", "shard", "shards", "metrics_port", "log_dir", "restart"}
+    | {"link_slot", "link_slots"}
 )
 
 
@@ -50,7 +53,7 @@ def _check_host(text: str) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunSettings:
+class RunSettings(RelaySettings):
     """The options of `atoll run` that can also be set in a file or in the environment."""
 
     islands: int = setting(1, "Islands to start on this machine.", minimum=1, maximum=1024)
@@ -239,13 +242,20 @@ def advertise_variables(advertise: str, bind_host: str) -> dict[str, str]:
     `bind_host` is where they would otherwise listen. Raises ConfigError.
     """
     try:
-        hosts = parse_hosts(advertise)
+        hosts = advertised_hosts(advertise)
     except ValueError as error:
         raise ConfigError(f"--advertise {advertise!r}: {error}") from None
     island_env = {"ATOLL_ADVERTISE_HOST": advertise}
     if is_loopback(bind_host) and not all(is_loopback(host) for host in hosts):
         island_env["ATOLL_BIND_HOST"] = "::" if any(":" in host for host in hosts) else "0.0.0.0"
     return island_env
+
+
+def option_variables(**options: object) -> dict[str, str]:
+    """Translates the given options that are the islands' settings. Raises ConfigError."""
+    given = {key: value for key, value in options.items() if value is not None}
+    load(SessionSettings, overrides=given, override_name=option_name)
+    return {PREFIX + key.upper(): str(value) for key, value in given.items()}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -267,6 +277,9 @@ class IslandPlan:
     node: int = 0
     """This machine's rank among the island's nodes."""
     master_addr: str = "127.0.0.1"
+    link_slot: int = 0
+    """Its turn among the launcher's `link_slots` islands at fixed ports; 0 slots without such."""
+    link_slots: int = 0
     workers: tuple[IslandPlan, ...] = ()
     """An elastic island's workers. Its own process is then their gateway."""
 
@@ -309,6 +322,7 @@ def island_environment(
         for name, value in env.items()
         if name not in launcher_only and name != TOKEN_VARIABLE
     }
+    slots = {"ATOLL_LINK_SLOT": str(plan.link_slot), "ATOLL_LINK_SLOTS": str(plan.link_slots)}
     return {
         **session_variables,
         **inherited,
@@ -320,6 +334,7 @@ def island_environment(
         "ATOLL_RESTART": str(attempt),
         "PYTHONUNBUFFERED": "1",
         **({} if plan.threads is None else {"OMP_NUM_THREADS": str(plan.threads)}),
+        **(slots if plan.link_slots else {}),
         **_group_variables(plan, local, master_port),
         **(plan.accelerators.environment(local) if plan.accelerators else {}),
     }

@@ -205,6 +205,8 @@ class Engine:
         congestion: str = "",
         threads: int = 1,
         compress: str = "auto",
+        advertised_port: int = 0,
+        max_tunnels: int = 128,
     ) -> None:
         """Starts the engine's threads and listens for links.
 
@@ -216,6 +218,8 @@ class Engine:
             congestion: TCP congestion control: "auto", a name, or "" for the system default.
             threads: Threads for sockets, TLS, sums and codecs, from 1 to 64.
             compress: "auto", "always" or "never".
+            advertised_port: The port by which peers know the engine, if a router maps it; else 0.
+            max_tunnels: Connections that it relays at a time.
         """
     @property
     def port(self) -> int: ...
@@ -230,7 +234,9 @@ class Engine:
     @overload
     def dial(self, peer: bytes, host: str, port: int) -> None: ...
     @overload
-    def dial(self, peer: bytes, endpoints: _Endpoints, *, names: _Names = ...) -> None: ...
+    def dial(
+        self, peer: bytes, endpoints: _Endpoints, *, names: _Names = ..., max_connections: int = 0
+    ) -> None: ...
     @overload
     def dial(
         self,
@@ -240,7 +246,10 @@ class Engine:
         ticket: bytes,
         *,
         names: _Names = ...,
+        max_connections: int = 0,
     ) -> None: ...
+    def limit_rate(self, bytes_per_s: float, exempt: Sequence[bytes] = ()) -> None:
+        """Caps what all links and relayed connections send, except to `exempt`; 0 lifts the cap."""
     def carry(self, one: bytes, other: bytes, ticket: bytes) -> None:
         """Acts as the relay between two peers, until `uncarry` is called or either is dropped."""
     def uncarry(self, one: bytes, other: bytes) -> None: ...

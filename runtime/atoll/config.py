@@ -28,6 +28,7 @@ from typing import Any, Generic, TypeVar
 from atoll.checkpoint.compression import mode_of
 from atoll.config_values import converted
 from atoll.errors import ConfigError
+from atoll.rates import parse_max_rate
 from atoll.text_files import parse_toml
 
 PREFIX = "ATOLL_"
@@ -113,14 +114,45 @@ def parse_addresses(text: str) -> tuple[str, ...]:
     return addresses
 
 
-def parse_hosts(text: str) -> tuple[str, ...]:
-    """Splits comma-separated hosts. Raises ValueError if one is malformed or there are too many."""
-    hosts = tuple(host.strip().strip("[]") for host in text.split(","))
-    if not all(map(_is_host, hosts)):
-        raise ValueError("expected HOST or HOST,HOST, for example 10.0.0.7,island.example.org")
-    if len(hosts) > MAX_HOSTS:
+def format_address(host: str, port: int) -> str:
+    """Reverses `parse_address`."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def parse_advertised(text: str) -> tuple[tuple[str, int | None], ...]:
+    """Splits comma-separated hosts, each with or without a port.
+
+    Raises ValueError if one is malformed or there are too many.
+    """
+    addresses = tuple(_host_and_port(word.strip()) for word in text.split(","))
+    if len(addresses) > MAX_HOSTS:
         raise ValueError(f"expected at most {MAX_HOSTS} addresses")
-    return hosts
+    return addresses
+
+
+def _host_and_port(word: str) -> tuple[str, int | None]:
+    host, port = word, ""
+    if has_port := "]:" in word or word.count(":") == 1:
+        host, _, port = word.rpartition(":")
+    is_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) <= 65535
+    if not _is_host(host := host.strip("[]")) or (has_port and not is_port):
+        raise ValueError(
+            "expected HOST or HOST,HOST, each with or without a port from 1 to 65535, for example "
+            "10.0.0.7 or island.example.org:41000 or [2001:db8::7]:41000"
+        )
+    return host, int(port) if has_port else None
+
+
+def advertised_hosts(text: str) -> tuple[str, ...]:
+    """Returns the hosts of `parse_advertised`."""
+    return tuple(host for host, _ in parse_advertised(text))
+
+
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Splits comma-separated hosts without ports. Raises ValueError as `parse_advertised` does."""
+    if any(port for _, port in parse_advertised(text)):
+        raise ValueError("expected HOST or HOST,HOST, without a port")
+    return advertised_hosts(text)
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
@@ -322,11 +354,29 @@ class SessionSettings:
     )
     advertise_host: str = setting(
         "127.0.0.1",
-        "Name or IP address at which other islands reach this one. Up to 16, separated by commas, "
-        "are tried in order (set bind_host to 0.0.0.0). Behind NAT, give the private address.",
-        check=parse_hosts,
+        "Name or IP address at which other islands reach this one, as HOST:PORT if a router maps "
+        "link_port to another. Up to 16, separated by commas, are tried in order (set bind_host to "
+        "0.0.0.0). Behind NAT, give the private address.",
+        check=parse_advertised,
     )
     bind_host: str = setting("127.0.0.1", "Address on which this island listens for the others.")
+    link_port: int = setting(
+        0,
+        "First of the consecutive ports on which this machine's processes listen for other "
+        "islands; 0: the port in advertise_host, or else any.",
+        minimum=0,
+        maximum=65535,
+    )
+    link_slots: int = setting(
+        1, "Islands that take turns at the ports from link_port; `atoll run` sets it.", minimum=1
+    )
+    link_slot: int = setting(0, "This island's turn among link_slots, from 0.", minimum=0)
+    max_rate: str | None = setting(
+        None,
+        "The most that this island sends to other islands, such as 100mbit or 12MB/s, for all its "
+        "processes together; not set: no cap.",
+        check=parse_max_rate,
+    )
     connections: int | None = setting(
         None,
         "TCP connections to each other island; not set: chosen from the round-trip time.",

@@ -5,13 +5,20 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import os
 import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from atoll.config import session_settings
+from atoll.config import load, session_settings, variables
+from atoll.control.relay_options import (
+    NO_RELAY_HELP,
+    RELAY_ADVERTISE_HELP,
+    RELAY_PORT_HELP,
+    RelaySettings,
+)
 from atoll.control.server import CoordinatorServer
 from atoll.control.server_options import ServerOptions, job_options
 from atoll.errors import ConfigError
@@ -46,6 +53,9 @@ def serve(
     tls: Path | None = None,
     authority: Path | None = None,
     insecure: bool = False,
+    relay_port: int | None = None,
+    relay_advertise: str | None = None,
+    no_relay: bool = False,
 ) -> int:
     """Runs the coordinator with the parsed command-line options. Raises ConfigError."""
     logging.basicConfig(
@@ -53,12 +63,27 @@ def serve(
     )
     if min_islands < 1:
         raise ConfigError(f"--min-islands {min_islands}: must be at least 1")
-    settings = session_settings({})
+    settings = session_settings(
+        {},
+        {name: text for name, text in os.environ.items() if name not in variables(RelaySettings)},
+    )
     insecure = insecure or settings.insecure
     check_coordinator(
         listen=listen, advertise=advertise, trusted=tls is not None, insecure=insecure
     )
+    given = {
+        "relay_port": relay_port,
+        "relay_advertise": relay_advertise,
+        "no_relay": no_relay or None,
+    }
+    relaying = load(
+        RelaySettings,
+        env=os.environ,
+        overrides={key: value for key, value in given.items() if value is not None},
+        override_name=lambda key: "--" + key.replace("_", "-"),
+    ).value
     options = ServerOptions(
+        relay=relaying.relay_options(settings),
         coordinator=job_options(job, min_islands, settings.busy_s),
         listen=listen,
         advertise=advertise,
@@ -115,6 +140,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--tls", type=Path, metavar="DIR", help=TLS_HELP)
     parser.add_argument("--authority", type=Path, metavar="DIR", help=AUTHORITY_HELP)
     parser.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
+    parser.add_argument("--relay-port", type=int, metavar="PORT", help=RELAY_PORT_HELP)
+    parser.add_argument("--relay-advertise", metavar="HOST:PORT", help=RELAY_ADVERTISE_HELP)
+    parser.add_argument("--no-relay", action="store_true", help=NO_RELAY_HELP)
     return parser.parse_args(arguments)
 
 
@@ -122,6 +150,8 @@ async def _run(options: ServerOptions) -> int:
     server = CoordinatorServer(options)
     port = await server.start()
     logger.info("job '%s': listening on port %d", options.coordinator.job, port)
+    if server.relay.note:
+        logger.info("%s", server.relay.note)
     loop = asyncio.get_running_loop()
     signalled: asyncio.Future[str] = loop.create_future()
 

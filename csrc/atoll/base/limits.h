@@ -25,11 +25,10 @@ inline constexpr std::size_t kMaxRoutes = 16;
 inline constexpr Nanos kHandshakeTimeout = 5 * kSecond;
 // Refused connections are reported at most once in this interval, because they may be frequent.
 inline constexpr Nanos kRefusalReportInterval = 10 * kSecond;
-// Limits of a relay: pairs of connections in total and between two peers; calls that wait for the
-// other peer; bytes read from one end and not yet sent to the other.
+// Limits of a relay: pairs of connections in total and between two peers; bytes read from one end
+// and not yet sent to the other.
 inline constexpr std::size_t kMaxTunnels = 128;
 inline constexpr std::size_t kMaxTunnelsPerPair = 2 * kMaxConnectionsPerLink;
-inline constexpr std::size_t kMaxPendingRelayCalls = 64;
 inline constexpr std::size_t kTunnelBufferBytes = 256u << 10;
 // The maximum number of relay calls that an engine answers concurrently.
 inline constexpr std::size_t kMaxRelayAnswers = 64;

@@ -128,18 +128,19 @@ void Engine::expect(const PeerId& peer, const Endpoints& endpoints, const Names&
   }
 }
 
-void Engine::dial(const PeerId& peer, const Endpoints& endpoints, const Names& names) {
+void Engine::dial(const PeerId& peer, const Endpoints& endpoints, const Names& names,
+                  std::uint32_t max_connections) {
   if (peer != impl_->self) {
-    impl_->mailbox->post(DialCommand{peer, endpoints, nullptr, names});
+    impl_->mailbox->post(DialCommand{peer, endpoints, nullptr, names, max_connections});
   }
 }
 
 void Engine::dial(const PeerId& peer, const Endpoints& endpoints, const PeerId& relay,
-                  const Ticket& ticket, const Names& names) {
+                  const Ticket& ticket, const Names& names, std::uint32_t max_connections) {
   if (peer != impl_->self && relay != impl_->self && relay != peer) {
     auto relay_hop = std::make_shared<const RelayHop>(
         RelayHop{relay, encode_relay_ask(impl_->self, peer, ticket)});
-    impl_->mailbox->post(DialCommand{peer, endpoints, std::move(relay_hop), names});
+    impl_->mailbox->post(DialCommand{peer, endpoints, std::move(relay_hop), names, max_connections});
   }
 }
 
@@ -155,6 +156,10 @@ void Engine::uncarry(const PeerId& one, const PeerId& other) {
 
 void Engine::drop(const PeerId& peer) {
   impl_->mailbox->post(DropCommand{peer});
+}
+
+void Engine::limit_rate(double bytes_per_s, std::vector<PeerId> exempt) {
+  impl_->mailbox->post(LimitRateCommand{bytes_per_s, std::move(exempt)});
 }
 
 void Engine::fence(std::uint64_t attempt, Change kind) {

@@ -46,6 +46,9 @@ struct EngineOptions {
   PeerId self;
   std::string bind_host = "127.0.0.1";
   std::uint16_t bind_port = 0;  // 0 picks a free port
+  // The port by which peers know this engine, if a router maps it to another; else 0. Peers on this
+  // host find its shared memory under that port.
+  std::uint16_t advertised_port = 0;
   std::array<std::uint8_t, 32> secret{};
   // Connections of each link that this side dials. 0 derives the number from the view's
   // measurements (connections_between), or else from the round trip; all links together then have
@@ -71,6 +74,8 @@ struct EngineOptions {
   bool shared_memory = true;
   // Threads for sockets, TLS, sums and codecs, including the reactor.
   unsigned threads = 1;
+  // Connections that it relays at a time. Half as many handshakes may be in progress.
+  std::size_t max_tunnels = limits::kMaxTunnels;
   CoreOptions core;
 };
 
@@ -173,8 +178,10 @@ class Engine {
 
   // Connects to the peer, and also accepts a link that the peer dials. Tries up to
   // limits::kMaxRoutes addresses in order and uses the first that works. Emits
-  // LinkDown(unreachable) if none works within dial_timeout.
-  void dial(const PeerId& peer, const Endpoints& endpoints, const Names& names = {});
+  // LinkDown(unreachable) if none works within dial_timeout. `max_connections`, unless 0,
+  // bounds the number of connections that the engine chooses.
+  void dial(const PeerId& peer, const Endpoints& endpoints, const Names& names = {},
+            std::uint32_t max_connections = 0);
   void dial(const PeerId& peer, const std::string& host, std::uint16_t port) {
     dial(peer, Endpoints{{host, port}});
   }
@@ -183,12 +190,16 @@ class Engine {
   // with the same ticket. The peer must expect() this engine and have a link to the relay. TLS is
   // end to end, so the relay sees no more than the network does.
   void dial(const PeerId& peer, const Endpoints& endpoints, const PeerId& relay,
-            const Ticket& ticket, const Names& names = {});
+            const Ticket& ticket, const Names& names = {}, std::uint32_t max_connections = 0);
 
   // Acts as the relay between two peers, until uncarry() is called or either is dropped.
   void carry(const PeerId& one, const PeerId& other, const Ticket& ticket);
   void uncarry(const PeerId& one, const PeerId& other);  // open connections stay
   void drop(const PeerId& peer);                         // ends the link (BYE) and forgets the peer
+
+  // Caps what all links and relayed connections send together, except the links to `exempt` (see
+  // RateLimit). 0 lifts the cap. Probes report no higher rate.
+  void limit_rate(double bytes_per_s, std::vector<PeerId> exempt = {});
 
   // These carry out a view change (see Core), and are answered by Fenced and Installed events.
   void fence(std::uint64_t attempt, Change kind);
@@ -253,7 +264,7 @@ class Engine {
   std::vector<Event> take_events();
 
   [[nodiscard]] EngineStats stats() const;
-  void close();
+  void close();  // also frees the port
 
  private:
   class Impl;

@@ -48,6 +48,7 @@ struct DialCommand {
   Endpoints endpoints;
   std::shared_ptr<const RelayHop> relay_hop;  // null for a direct link
   Names names;
+  std::uint32_t max_connections = 0;
 };
 struct CarryCommand {
   PeerId one;
@@ -56,6 +57,10 @@ struct CarryCommand {
 };
 struct DropCommand {
   PeerId peer;
+};
+struct LimitRateCommand {
+  double bytes_per_s = 0;
+  std::vector<PeerId> exempt;
 };
 struct FenceCommand {
   std::uint64_t attempt = 0;
@@ -98,7 +103,7 @@ using Command =
     std::variant<SubmitCommand, AbortCommand, AnsweredCommand, ListenCommand, FollowCommand,
                  ExpectCommand, DialCommand, CarryCommand, DropCommand, FenceCommand,
                  InstallCommand, PublishCommand, FetchCommand, ProbeCommand, GatherCommand,
-                 ResolvedCommand, DiedCommand, StatsCommand, CloseCommand>;
+                 LimitRateCommand, ResolvedCommand, DiedCommand, StatsCommand, CloseCommand>;
 
 class Mailbox {
  public:

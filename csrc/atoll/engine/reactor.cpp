@@ -81,8 +81,9 @@ Reactor::Reactor(const EngineOptions& options, std::unique_ptr<TlsContext> tls,
   relaying.silence = options.silence;
   relaying.keepalive = options.keepalive;
   relaying.congestion = options.congestion;
+  relaying.max_tunnels = options.max_tunnels;
   RelayOwner& relay_owner = *this;
-  relay_ = std::make_unique<Relay>(*poller_, relaying, relay_owner);
+  relay_ = std::make_unique<Relay>(*poller_, relaying, rate_limit_, relay_owner);
 }
 
 Reactor::~Reactor() = default;
@@ -98,16 +99,17 @@ Result<std::unique_ptr<Reactor>> Reactor::create(const EngineOptions& options,
   std::unique_ptr<Reactor> reactor(new Reactor(options, std::move(tls), std::move(poller.value()),
                                                std::move(mailbox), ops, events));
   const std::uint16_t port = local_port(listener.get());
-  const Acceptor::Options accepting{options.self, options.secret, options.handshake_timeout,
-                                    reactor->tls_.get(),
-                                    reactor->options_.checksums ? kHelloChecksums : 0};
+  Acceptor::Options accepting{options.self, options.secret, options.handshake_timeout,
+                              reactor->tls_.get(),
+                              reactor->options_.checksums ? kHelloChecksums : 0};
+  accepting.max_pending = std::max(accepting.max_pending, options.max_tunnels / 2);
   auto acceptor = Acceptor::create(*reactor->poller_, std::move(listener), accepting, *reactor);
   if (!acceptor) {
     return acceptor.error();
   }
   reactor->acceptor_ = std::move(acceptor.value());
   if (options.shared_memory) {
-    reactor->enable_shared_memory(port);
+    reactor->enable_shared_memory(options.advertised_port != 0 ? options.advertised_port : port);
   }
   auto commands = reactor->poller_->add(reactor->mailbox_->fd(), EPOLLIN, *reactor);
   if (!commands) {
@@ -230,6 +232,7 @@ void Reactor::shut_down() {
   prober_.close();
   gather_.close();
   relay_->close();
+  acceptor_->close();
   settle();
   for (auto& [id, peer] : peers_) {
     cancel_dial(id);
@@ -553,10 +556,28 @@ void Reactor::act(ProbeEnd& end) {
   if (Link* link = link_to(end.peer)) {
     link->suspend_pacing(false);
   }
+  if (const RateLimit* limit = rate_limit_of(end.peer); limit != nullptr && limit->is_set()) {
+    // A short burst also spends the time that the limit has saved up.
+    end.bytes_per_s = std::min(end.bytes_per_s, limit->payload_bytes_per_s());
+  }
   end_op(end.op, Outcome{.code = end.code,
                          .message = std::move(end.message),
                          .bytes_per_s = end.bytes_per_s,
                          .round_trip = end.round_trip});
+}
+
+// ---- the rate limit -----------------------------------------------------------------------------
+
+void Reactor::handle(LimitRateCommand& command) {
+  rate_limit_.set(command.bytes_per_s);
+  exempt_ = std::move(command.exempt);
+  for (auto& [id, peer] : peers_) {
+    if (peer.link) peer.link->set_rate_limit(rate_limit_of(id));
+  }
+}
+
+RateLimit* Reactor::rate_limit_of(const PeerId& peer) {
+  return std::find(exempt_.begin(), exempt_.end(), peer) == exempt_.end() ? &rate_limit_ : nullptr;
 }
 
 // ---- pacing links -------------------------------------------------------------------------------

@@ -67,6 +67,7 @@ class Reactor final : PollHandler,
     std::optional<PeerId> calling_relay;   // the relay that last called on this peer's behalf
     Endpoints endpoints;                   // where the peer listens, if known
     Names names;                           // allowed certificate names; empty allows any
+    std::uint32_t max_connections = 0;     // of a link that this side dials; 0 sets no bound
     LinkCounters past;                     // totals of ended links
     std::uint64_t past_retransmitted = 0;  // total of ended links
     RobustFutex* held_futex = nullptr;     // shared memory: the futex that this side holds
@@ -99,6 +100,7 @@ class Reactor final : PollHandler,
   void handle(DialCommand& command);
   void handle(CarryCommand& command);
   void handle(DropCommand& command);
+  void handle(LimitRateCommand& command);
   void handle(FenceCommand& command);
   void handle(InstallCommand& command);
   void handle(PublishCommand& command);
@@ -134,7 +136,7 @@ class Reactor final : PollHandler,
   Link* link_to(const PeerId& peer);
   [[nodiscard]] std::uint32_t connections_to(const PeerId& peer, const DiallingSide& side);
   [[nodiscard]] std::uint32_t share_of_connections() const;
-  [[nodiscard]] DiallingSide dialling_side(bool relayed);
+  [[nodiscard]] DiallingSide dialling_side(const PeerId& peer, bool relayed);
   [[nodiscard]] bool uses_bbr();
   void establish(const PeerId& peer, const Hello& ack, Streams streams, std::vector<Route> route);
   void establish(const PeerId& peer, const Nonce& nonce, Transport transport,
@@ -142,6 +144,7 @@ class Reactor final : PollHandler,
   std::unique_ptr<Connection> make_connection(std::unique_ptr<Stream> stream, bool checksums) const;
   void notify_link_down(const PeerId& peer, Nanos now);
   void process_repairs();
+  [[nodiscard]] RateLimit* rate_limit_of(const PeerId& peer);
   void assign_link_rates();
   Nanos pace_links(Nanos now);
   Nanos observe_paths(Nanos now);
@@ -214,6 +217,8 @@ class Reactor final : PollHandler,
   Prober prober_;
   ProbeResponder probe_responder_;
   IslandGather gather_;
+  RateLimit rate_limit_;          // links and the relay refer to it
+  std::vector<PeerId> exempt_;    // from the rate limit
   std::map<PeerId, Peer> peers_;  // expected or dialled, and not yet dropped
   std::vector<ClosingLink> closing_links_;
   std::vector<std::unique_ptr<Link>> ended_links_;

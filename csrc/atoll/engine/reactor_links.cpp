@@ -42,6 +42,9 @@ std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& si
   if (options_.connections != 0) {
     return options_.connections;
   }
+  if (side.max_connections < limits::kDefaultConnections) {
+    return side.max_connections;
+  }
   const View& view = core_.view();
   const std::optional<Rank> mine = view.rank_of(options_.self);
   const std::optional<Rank> other = view.rank_of(peer);
@@ -52,7 +55,7 @@ std::uint32_t Reactor::connections_to(const PeerId& peer, const DiallingSide& si
   const std::uint32_t by_round_trip = connections_for_new_link(rtt_s, side);
   const std::uint32_t by_windows =
       connections_between(*view.topology, *mine, *other, send_window());
-  return std::max(by_round_trip, std::min(by_windows, share_of_connections()));
+  return std::max(by_round_trip, std::min(by_windows, side.max_connections));
 }
 
 // Returns one link's share of the connections that an engine may have.
@@ -67,8 +70,12 @@ bool Reactor::uses_bbr() {
   return *uses_bbr_;
 }
 
-DiallingSide Reactor::dialling_side(bool relayed) {
-  return {share_of_connections(), options_.threads, relayed && uses_bbr()};
+DiallingSide Reactor::dialling_side(const PeerId& peer, bool relayed) {
+  std::uint32_t most = share_of_connections();
+  if (const auto it = peers_.find(peer); it != peers_.end() && it->second.max_connections != 0) {
+    most = std::min(most, it->second.max_connections);
+  }
+  return {most, options_.threads, relayed && uses_bbr()};
 }
 
 // ---- commands -----------------------------------------------------------------------------------
@@ -92,6 +99,7 @@ void Reactor::handle(DialCommand& command) {
   if (!command.names.empty()) {
     peer.names = std::move(command.names);
   }
+  peer.max_connections = command.max_connections;
   if (!peer.link) {
     dial(command.peer, command.endpoints, std::move(command.relay_hop));
   }
@@ -225,6 +233,7 @@ void Reactor::establish(const PeerId& id, const Nonce& nonce, Transport transpor
     return;
   }
   peer.link = std::move(link.value());
+  peer.link->set_rate_limit(rate_limit_of(id));
   if (options_.connections == 0 && uses_bbr()) peer.link->limit_connections_in_use();
   peer.nonce = nonce;
   peer.transport = transport;
@@ -396,7 +405,7 @@ void Reactor::dial(const PeerId& peer, const Endpoints& endpoints,
   const Nanos now = monotonic_now();
   cancel_dial(peer);
   if (relay_hop) {
-    const DiallingSide side = dialling_side(true);
+    const DiallingSide side = dialling_side(peer, true);
     dialer_->dial(peer, endpoints, connections_to(peer, side), side, now, now,
                   std::move(relay_hop));
     reconsider_ = true;
@@ -414,7 +423,7 @@ void Reactor::on_local_dial_failed(const DialTarget& target, const std::string& 
   if (!reason.empty()) {
     on_shared_memory_failed(target.peer, reason);
   }
-  const DiallingSide side = dialling_side(false);
+  const DiallingSide side = dialling_side(target.peer, false);
   dialer_->dial(target.peer, target.endpoints, connections_to(target.peer, side), side,
                 target.started_at, monotonic_now());
   reconsider_ = true;

@@ -49,8 +49,9 @@ struct Acceptor::Pending final : PollHandler {
 Acceptor::Acceptor(Poller& poller, Fd listener, const Options& options, AcceptorOwner& owner)
     : options_(options),
       owner_(owner),
-      listener_(poller, std::move(listener), rejections_,
-                [this](Fd socket, Nanos now) { admit(std::move(socket), now); }) {}
+      listener_(
+          poller, std::move(listener), rejections_,
+          [this](Fd socket, Nanos now) { admit(std::move(socket), now); }, options.max_pending) {}
 
 Acceptor::~Acceptor() = default;
 
@@ -61,6 +62,10 @@ Result<std::unique_ptr<Acceptor>> Acceptor::create(Poller& poller, Fd listener,
     return started.error();
   }
   return acceptor;
+}
+
+void Acceptor::close() {
+  listener_.close();
 }
 
 void Acceptor::sweep() {

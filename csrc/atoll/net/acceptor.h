@@ -64,6 +64,7 @@ class Acceptor {
     Nanos handshake_timeout = limits::kHandshakeTimeout;
     const TlsContext* tls = nullptr;  // must outlive the acceptor; null disables TLS
     std::uint32_t hello_flags = 0;    // set in every HELLO_ACK for a new link
+    std::size_t max_pending = limits::kMaxPendingHandshakes;
   };
   static Result<std::unique_ptr<Acceptor>> create(Poller& poller, Fd listener,
                                                   const Options& options, AcceptorOwner& owner);
@@ -79,6 +80,8 @@ class Acceptor {
 
   // Expires overdue handshakes. Returns when to call again at the latest.
   Nanos tick(Nanos now);
+
+  void close();  // frees the port
 
   // Frees closed connections. Must not be called from a callback of this class.
   void sweep();

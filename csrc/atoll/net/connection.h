@@ -13,6 +13,7 @@
 #include "atoll/base/time.h"
 #include "atoll/net/path.h"
 #include "atoll/net/poller.h"
+#include "atoll/net/rate_limit.h"
 #include "atoll/net/send_queue.h"
 #include "atoll/net/tcp_stats.h"
 #include "atoll/wire/frame.h"
@@ -43,6 +44,11 @@ class ConnectionOwner {
 
   // Takes the next frame to send. Returns false if there is none.
   virtual bool take(Connection& connection, OutFrame& frame) = 0;
+
+  // Returns how many of the `wanted` bytes the connection may write now, and spend from its `turn`.
+  // After 0 the owner calls flush() again in time. Only replaceable connections ask.
+  virtual std::size_t allowance(Connection&, std::size_t wanted) { return wanted; }
+  [[nodiscard]] virtual bool is_rate_limited() const { return false; }
 
   // Hands back a frame that has been written completely. Only replaceable connections call it.
   virtual void on_frame_written(Connection& connection, OutFrame frame) = 0;
@@ -120,6 +126,7 @@ class Connection {
   std::uint32_t subflow = 0;  // its index in the link
   Nanos last_sent = 0;        // for the link's heartbeats
   Nanos last_received = 0;
+  Turn turn;  // under a RateLimit
 };
 
 }  // namespace atoll_core

@@ -402,13 +402,17 @@ bool Link::take(Connection& connection, OutFrame& frame) {
     frame = make_heartbeat(subflow);
     return true;
   }
+  if (waiting_) return take_waiting(connection, frame);
   const auto pull = [this](OutFrame& data) { return pull_paced(data); };
   if (subflow.log.take_resend(frame)) return true;
   if (subflow.log.full() || !is_in_use(connection.subflow) || !queue_.take(frame, pull)) {
     return false;
   }
   if (frame.header[3] == static_cast<std::byte>(FrameType::state_data)) pack_payload(frame);
-  return true;
+  if (connection.replaceable() || !is_rate_limited()) return true;
+  waiting_bytes_ = frame.size();
+  waiting_ = std::move(frame);
+  return take_waiting(connection, frame);
 }
 
 void Link::limit_connections_in_use() {
@@ -441,7 +445,7 @@ OutFrame Link::make_heartbeat(Subflow& subflow) {
 // Stops the sending timer if nothing is left to send.
 void Link::stop_sending_if_idle(Nanos now) {
   const bool busy =
-      held_until_ != kNever || !queue_.empty() ||
+      held_until_ != kNever || !queue_.empty() || waiting_ ||
       std::any_of(subflows_.begin(), subflows_.end(), [](const Subflow& subflow) {
         return subflow.log.again() || (subflow.connection && subflow.connection->writing());
       });
@@ -486,7 +490,8 @@ void Link::flush() {
   const std::size_t count = subflows_.size();
   for (std::size_t i = 0; i < count && stage_ == Stage::up; ++i) {
     Subflow& subflow = subflows_[(first_subflow_ + i) % count];
-    const bool has_work = !queue_.empty() || subflow.log.again() || subflow.log.ack_due();
+    const bool has_work = !queue_.empty() || subflow.log.again() || subflow.log.ack_due() ||
+                          waiting_ || (subflow.connection && subflow.connection->writing());
     if (has_work && subflow.connection && !subflow.connection->blocked() &&
         !subflow.connection->retired()) {
       write_to(*subflow.connection);
@@ -499,6 +504,9 @@ void Link::flush() {
 
 void Link::forget(OpId op) {
   queue_.purge(op);
+  if (waiting_ && waiting_->op == op) {
+    waiting_.reset();  // the next frame gets its turn
+  }
   for (Subflow& subflow : subflows_) {
     subflow.log.forget(op);
     if (subflow.connection) {
@@ -545,7 +553,11 @@ bool Link::pull_paced(OutFrame& frame) {
 Nanos Link::tick_pacing(Nanos now) {
   if (stage_ != Stage::up) return kNever;
   if (now >= held_until_) resume_held_data();
-  return held_until_;
+  if (now >= next_turn_at_) {
+    next_turn_at_ = kNever;
+    request_flush();
+  }
+  return std::min(held_until_, next_turn_at_);
 }
 
 bool Link::observe_path(Nanos now) {
@@ -580,6 +592,32 @@ PathCounts Link::path() const {
   }
   if (counted > 0) total.round_trip_s /= counted;
   return total;
+}
+
+// ---- the rate limit (of all frames) -------------------------------------------------------------
+
+std::size_t Link::allowance(Connection& connection, std::size_t wanted) {
+  if (!is_rate_limited() || wanted == 0) return wanted;
+  const std::size_t bytes = limit_->allowance(connection.turn, wanted, monotonic_now());
+  if (bytes == 0) {
+    next_turn_at_ = std::min(next_turn_at_, connection.turn.at);
+    owner_.schedule_pacing(*this, next_turn_at_);
+  }
+  return bytes;
+}
+
+// The reader of shared memory sleeps through a frame that trickles in, and would take the link for
+// silent. So the frame waits here for all its turns while heartbeats pass, and then goes whole.
+bool Link::take_waiting(Connection& connection, OutFrame& frame) {
+  while (waiting_bytes_ > 0 && stage_ == Stage::up) {
+    const std::size_t bytes = allowance(connection, waiting_bytes_);
+    if (bytes == 0) return false;
+    connection.turn.spend(bytes);
+    waiting_bytes_ -= bytes;
+  }
+  frame = std::move(*waiting_);
+  waiting_.reset();
+  return true;
 }
 
 // ---- packing payloads ---------------------------------------------------------------------------

@@ -127,11 +127,15 @@ class Link final : public ConnectionOwner {
   // On a long path, sends on no more connections than it needs (ConnectionsInUse).
   void limit_connections_in_use();
 
+  // Makes everything that the link sends count towards `limit`, which must outlive the link. Null
+  // exempts the link.
+  void set_rate_limit(RateLimit* limit) { limit_ = limit; }
+
   // Suspends or resumes pacing; a link is not paced while it is measured.
   void suspend_pacing(bool suspended);
 
-  // Resumes data that pacing has held back. Returns when to call again; the link may also request a
-  // call with schedule_pacing().
+  // Resumes what pacing or the rate limit has held back. Returns when to call again; the link may
+  // also request a call with schedule_pacing().
   Nanos tick_pacing(Nanos now);
 
   // Feeds the kernel's counters to the pacer, and returns whether the link is sending. Call it
@@ -181,6 +185,8 @@ class Link final : public ConnectionOwner {
                  std::span<const std::byte> payload, bool discarded) override;
   void unplace(const FrameHeader& header) override;
   bool take(Connection& connection, OutFrame& frame) override;
+  std::size_t allowance(Connection& connection, std::size_t wanted) override;
+  [[nodiscard]] bool is_rate_limited() const override { return limit_ && limit_->is_set(); }
   void on_frame_written(Connection& connection, OutFrame frame) override;
   void on_events(Connection& connection, std::uint32_t events) override;
   void on_bytes_received(std::size_t bytes) override;
@@ -220,6 +226,7 @@ class Link final : public ConnectionOwner {
   [[nodiscard]] bool is_in_use(std::uint32_t subflow) const;
   bool pull_paced(OutFrame& frame);
   void resume_held_data();
+  bool take_waiting(Connection& connection, OutFrame& frame);
 
   PeerId peer_;
   LinkTiming timing_;
@@ -236,6 +243,13 @@ class Link final : public ConnectionOwner {
   bool pacing_suspended_ = false;
   Nanos bbr_restarted_at_ = kNever;
   Nanos held_until_ = kNever;  // when pacing allows more data; kNever if none is held back
+
+  // The rate limit.
+  RateLimit* limit_ = nullptr;
+  Nanos next_turn_at_ = kNever;  // the earliest turn that a connection waits for
+  // Shared memory: the frame that waits for its turns, and the bytes of it that have had none.
+  std::optional<OutFrame> waiting_;
+  std::size_t waiting_bytes_ = 0;
 
   // Subflows and their repair.
   std::vector<Subflow> subflows_;

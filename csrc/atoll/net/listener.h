@@ -45,11 +45,13 @@ class Listener final : public PollHandler {
   // Gets each new connection, and either calls add() or drops it.
   using Admit = std::function<void(Fd socket, Nanos now)>;
 
-  Listener(Poller& poller, Fd socket, Rejections& rejections, Admit admit)
+  Listener(Poller& poller, Fd socket, Rejections& rejections, Admit admit,
+           std::size_t max_pending = limits::kMaxPendingHandshakes)
       : poller_(poller),
         socket_(std::move(socket)),
         rejections_(rejections),
-        admit_(std::move(admit)) {}
+        admit_(std::move(admit)),
+        max_pending_(max_pending) {}
 
   Status start() {
     auto registration = poller_.add(socket_.get(), EPOLLIN, *this);
@@ -58,9 +60,17 @@ class Listener final : public PollHandler {
     return Unit{};
   }
 
+  // Frees the address, and closes the pending connections.
+  void close() {
+    registration_.reset();
+    socket_.reset();
+    paused_until_ = kNever;
+    while (!pending_.empty()) remove(*pending_.back());
+  }
+
   // Passes a connection to the acceptor, unless too many are pending.
   void take(Fd socket, Nanos now) {
-    if (pending_.size() < limits::kMaxPendingHandshakes) {
+    if (pending_.size() < max_pending_) {
       admit_(std::move(socket), now);
     } else {
       ++rejections_.overload;
@@ -152,6 +162,7 @@ class Listener final : public PollHandler {
   Fd socket_;
   Rejections& rejections_;
   Admit admit_;
+  std::size_t max_pending_;
   Registration registration_;
   Nanos paused_until_ = kNever;
   std::vector<std::unique_ptr<Pending>> pending_;

@@ -51,6 +51,8 @@ struct Relay::End final : PollHandler {
   std::vector<std::byte> bytes;  // [begin, filled) is still to be forwarded
   std::size_t begin = 0;
   std::size_t filled = 0;
+  Turn turn;
+  bool awaits_turn = false;
   bool at_eof = false;
   bool eof_forwarded = false;
 };
@@ -74,8 +76,8 @@ void Relay::End::on_ready(std::uint32_t events) {
   }
 }
 
-Relay::Relay(Poller& poller, const Options& options, RelayOwner& owner)
-    : poller_(poller), options_(options), owner_(owner) {}
+Relay::Relay(Poller& poller, const Options& options, RateLimit& limit, RelayOwner& owner)
+    : poller_(poller), options_(options), limit_(limit), owner_(owner) {}
 
 Relay::~Relay() = default;
 
@@ -126,9 +128,8 @@ void Relay::ask(const Hello& hello, Fd socket) {
       std::count_if(tunnels_.begin(), tunnels_.end(),
                     [&](const auto& one) { return pair_of(one->asker, one->target) == pair; }));
   if (allowed == allowed_.end() || !same_secret(allowed->second, hello.secret) ||
-      calls_.size() >= limits::kMaxPendingRelayCalls ||
-      pair_tunnels >= limits::kMaxTunnelsPerPair ||
-      tunnels_.size() + calls_.size() >= limits::kMaxTunnels) {
+      calls_.size() >= options_.max_tunnels / 2 || pair_tunnels >= limits::kMaxTunnelsPerPair ||
+      tunnels_.size() + calls_.size() >= options_.max_tunnels) {
     ++stats_.refused;
     return;
   }
@@ -186,7 +187,14 @@ void Relay::close_call(PendingCall& call) {
 }
 
 Nanos Relay::tick(Nanos now) {
-  Nanos next = kNever;
+  if (now >= next_turn_at_) {
+    next_turn_at_ = kNever;
+    for (std::size_t i = tunnels_.size(); i-- > 0;) {
+      const auto& [one, other] = tunnels_[i]->ends;
+      if (one.awaits_turn || other.awaits_turn) pump(*tunnels_[i]);
+    }
+  }
+  Nanos next = next_turn_at_;
   for (std::size_t i = calls_.size(); i-- > 0;) {
     if (now >= calls_[i]->deadline) {
       ++stats_.refused;
@@ -212,7 +220,7 @@ void Relay::pump(Tunnel& tunnel) {
   for (End* end : {&one, &other}) {
     const End& opposite = end == &one ? other : one;
     const bool reads = !end->at_eof && end->begin == end->filled;
-    const bool writes = opposite.begin < opposite.filled;
+    const bool writes = opposite.begin < opposite.filled && !opposite.awaits_turn;
     if (end->at_eof && opposite.eof_forwarded) {
       end->registration.reset();  // otherwise epoll would keep reporting the hang-up
     } else {
@@ -238,8 +246,15 @@ bool Relay::forward(End& from, End& to) {
       from.filled = static_cast<std::size_t>(got);
     }
     if (from.begin < from.filled) {
-      const ssize_t sent = ::send(to.socket.get(), from.bytes.data() + from.begin,
-                                  from.filled - from.begin, MSG_NOSIGNAL | MSG_DONTWAIT);
+      const std::size_t allowed =
+          limit_.allowance(from.turn, from.filled - from.begin, monotonic_now());
+      from.awaits_turn = allowed == 0;
+      if (from.awaits_turn) {
+        next_turn_at_ = std::min(next_turn_at_, from.turn.at);
+        return true;
+      }
+      const ssize_t sent = ::send(to.socket.get(), from.bytes.data() + from.begin, allowed,
+                                  MSG_NOSIGNAL | MSG_DONTWAIT);
       if (sent < 0 && errno != EAGAIN && errno != EINTR && errno != ENOBUFS) {
         return false;
       }
@@ -247,6 +262,7 @@ bool Relay::forward(End& from, End& to) {
         return true;
       }
       from.begin += static_cast<std::size_t>(sent);
+      from.turn.spend(static_cast<std::size_t>(sent));
       stats_.bytes += static_cast<std::uint64_t>(sent);
     }
     if (from.at_eof && !from.eof_forwarded && from.begin == from.filled) {

@@ -24,6 +24,7 @@
 #include "atoll/base/time.h"
 #include "atoll/net/fd.h"
 #include "atoll/net/poller.h"
+#include "atoll/net/rate_limit.h"
 #include "atoll/net/relay_hop.h"
 
 namespace atoll_core {
@@ -53,8 +54,10 @@ class Relay {
     Nanos silence = 5 * kSecond;
     Nanos keepalive = 15 * kSecond;
     std::string congestion;
+    std::size_t max_tunnels = limits::kMaxTunnels;  // half as many calls may wait
   };
-  Relay(Poller& poller, const Options& options, RelayOwner& owner);
+  // The forwarded bytes count towards `limit`, which must outlive the relay.
+  Relay(Poller& poller, const Options& options, RateLimit& limit, RelayOwner& owner);
   ~Relay();
   Relay(const Relay&) = delete;
   Relay& operator=(const Relay&) = delete;
@@ -73,7 +76,8 @@ class Relay {
   void ask(const Hello& hello, Fd socket);
   void answer(const Hello& hello, Fd socket);
 
-  // Expires calls that have waited too long. Returns when to call again at the latest.
+  // Expires calls that have waited too long, and resumes tunnels whose turn has come. Returns when
+  // to call again at the latest.
   Nanos tick(Nanos now);
 
   // Frees closed connections. Must not be called from a callback of this class.
@@ -94,7 +98,9 @@ class Relay {
 
   Poller& poller_;
   Options options_;
+  RateLimit& limit_;
   RelayOwner& owner_;
+  Nanos next_turn_at_ = kNever;  // the earliest turn that a tunnel waits for
   std::map<Pair, Ticket> allowed_;
   std::vector<std::unique_ptr<PendingCall>> calls_;
   std::vector<std::unique_ptr<Tunnel>> tunnels_;

@@ -34,6 +34,8 @@ bool aligned(const std::byte* at) {
 // Frames that go out in one system call: as many small ones as fit, or one large one.
 constexpr std::size_t kBatchFrames = 32;
 constexpr std::size_t kBatchBytes = 512u << 10;
+// Under a rate limit, control frames would wait long behind a full batch.
+constexpr std::size_t kLimitedBatchBytes = 64u << 10;
 // On a long path the portion size is recomputed after this many portions.
 constexpr std::size_t kPortionsPerUpdate = 16;
 // Bytes written in one turn, before other sockets get theirs.
@@ -246,7 +248,8 @@ void StreamConnection::refill() {
   head_ = 0;
   written_ = 0;
   std::size_t bytes = 0;
-  const std::size_t max_bytes = portion_ != 0 ? std::min(portion_, kBatchBytes) : kBatchBytes;
+  const std::size_t largest = owner_->is_rate_limited() ? kLimitedBatchBytes : kBatchBytes;
+  const std::size_t max_bytes = portion_ != 0 ? std::min(portion_, largest) : largest;
   OutFrame frame;
   while (batch_.size() < kBatchFrames && bytes < max_bytes && owner_->take(*this, frame)) {
     bytes += frame.size();
@@ -254,7 +257,12 @@ void StreamConnection::refill() {
   }
 }
 
+void StreamConnection::plan_write() {
+  allowed_ = owner_->allowance(*this, unwritten());
+}
+
 void StreamConnection::advance(std::size_t bytes) {
+  turn.spend(bytes);
   written_ += bytes;
   while (head_ < batch_.size() && written_ >= batch_[head_].size()) {
     written_ -= batch_[head_].size();
@@ -302,15 +310,17 @@ void StreamConnection::count_sent(std::size_t bytes) {
   }
 }
 
-// Writes as much of the batch as the stream accepts.
+// Writes as much of the batch as plan_write() allows and the stream accepts.
 IoResult StreamConnection::write_batch() {
   std::array<iovec, 2 * (kBatchFrames + 2)> parts;
   std::size_t count = 0;
   std::size_t skip = written_;
+  std::size_t room = allowed_;
   const auto add = [&](std::span<const std::byte> bytes) {
     const std::size_t skipped = std::min(skip, bytes.size());
     skip -= skipped;
-    bytes = bytes.subspan(skipped);
+    bytes = bytes.subspan(skipped, std::min(room, bytes.size() - skipped));
+    room -= bytes.size();
     if (!bytes.empty()) {
       parts[count++] = iovec{const_cast<std::byte*>(bytes.data()), bytes.size()};
     }
@@ -334,11 +344,12 @@ Status StreamConnection::flush() {
     if (batch_.empty()) {
       refill();
     }
+    plan_write();
     if (has_workers_ && is_large_write()) {
       want_write(true);  // leave it to work(), which runs in parallel
       return Unit{};
     }
-    if (batch_.empty()) {
+    if (allowed_ == 0) {
       const IoResult rest = stream_->flush();
       if (rest.error != 0 && rest.error != EAGAIN) {
         return Error{Code::io, rest.error, stream_->explain(rest.error)};
@@ -346,7 +357,6 @@ Status StreamConnection::flush() {
       want_write(stream_->has_buffered_output());
       return Unit{};
     }
-    const std::size_t wanted = unwritten();
     const IoResult sent = write_batch();
     if (sent.error == EAGAIN) {
       want_write(true);
@@ -359,7 +369,7 @@ Status StreamConnection::flush() {
     count_sent(bytes);
     advance(bytes);
     total += bytes;
-    if (bytes < wanted || total >= kSendBudget) {
+    if (bytes < allowed_ || total >= kSendBudget) {
       want_write(true);  // the socket is full or the budget is spent; epoll will call again
       return Unit{};
     }
@@ -375,13 +385,16 @@ bool StreamConnection::is_large_read() const {
 
 // Returns whether a write is worth a worker. A stream buffers output only after a large write.
 bool StreamConnection::is_large_write() const {
-  return unwritten() >= Workers::kMinParallelBytes || stream_->has_buffered_output();
+  return allowed_ >= Workers::kMinParallelBytes || stream_->has_buffered_output();
 }
 
 bool StreamConnection::prepare(std::uint32_t events) {
   const bool writable = (events & EPOLLOUT) != 0;
   if (writable && batch_.empty() && !owner_->is_closed()) {
     refill();
+  }
+  if (writable) {
+    plan_write();
   }
   should_write_ = writable && is_large_write();
   should_read_ = (events & EPOLLIN) != 0 && !read_ahead_ && is_large_read();

@@ -70,6 +70,7 @@ class StreamConnection final : public Connection, public PollHandler {
   std::span<std::byte> scratch(std::size_t bytes);
   Result<FrameHeader> next_header();
   void refill();
+  void plan_write();
   void advance(std::size_t bytes);
   void want_write(bool want);
   void update_portion();
@@ -106,6 +107,7 @@ class StreamConnection final : public Connection, public PollHandler {
   std::vector<OutFrame> batch_;
   std::size_t head_ = 0;
   std::size_t written_ = 0;
+  std::size_t allowed_ = 0;  // bytes that the next write may take
   bool blocked_ = false;
   // On a long path, frames are taken and written in portions of this size, so that little data gets
   // stuck behind a slow connection. 0 on a short path.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
-from atoll.config import parse_address, parse_addresses, parse_hosts, session_settings
+from atoll.config import advertised_hosts, parse_address, parse_addresses
 from atoll.control.diagnosis import ECHO_BYTES_PER_S
 from atoll.errors import ConfigError
 from atoll.machine import usable_cores
@@ -28,10 +28,13 @@ from atoll.trust.refusals import explain_refusal
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import probes, rules
 from atoll_launcher.diagnosis.node import check_node
+from atoll_launcher.diagnosis.open_ports import check_link_ports, check_relay
 from atoll_launcher.diagnosis.path_size import largest_packet
 from atoll_launcher.diagnosis.probes import EchoClient, PathFacts
 from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
 from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.islands.open_ports import ports_needed
+from atoll_launcher.settings import AllSettings, load_settings
 from atoll_launcher.watch.observer import fetch_status
 
 if TYPE_CHECKING:
@@ -46,10 +49,19 @@ JOIN_DIAGNOSIS_TIMEOUT_S = 20.0
 
 
 def run_doctor(
-    address: str | None, identity: Identity | None, *, as_json: bool, node: bool = False
+    address: str | None,
+    identity: Identity | None,
+    *,
+    as_json: bool,
+    node: bool = False,
+    settings: AllSettings | None = None,
 ) -> int:
-    """Runs all checks and prints the findings. Returns CANNOT_JOIN if any check fails, else OK."""
-    findings = asyncio.run(_collect_findings(address, identity, as_json=as_json))
+    """Runs all checks and prints the findings. Returns CANNOT_JOIN if any check fails, else OK.
+
+    `settings` are those that `atoll run` would have here; by default the environment's.
+    """
+    settings = settings or load_settings(None, os.environ, {})
+    findings = asyncio.run(_collect_findings(address, identity, settings, as_json=as_json))
     for finding in check_node(os.environ) if node else ():
         findings.append(finding)
         if not as_json:
@@ -64,11 +76,11 @@ def run_doctor(
 
 
 async def _collect_findings(
-    address: str | None, identity: Identity | None, *, as_json: bool
+    address: str | None, identity: Identity | None, settings: AllSettings, *, as_json: bool
 ) -> list[CheckResult]:
     """Returns all findings. Unless `as_json`, prints each one as soon as it is available."""
     findings = []
-    async for finding in _run_checks(address, identity):
+    async for finding in _run_checks(address, identity, settings):
         findings.append(finding)
         if not as_json:
             print(format_finding(finding, colored=sys.stdout.isatty()), flush=True)
@@ -104,7 +116,9 @@ def format_finding(finding: CheckResult, *, colored: bool) -> str:
     return f"{text}\n{'':<6}{'':<21} -> {finding.advice}" if finding.advice else text
 
 
-async def _run_checks(address: str | None, identity: Identity | None) -> AsyncIterator[CheckResult]:
+async def _run_checks(
+    address: str | None, identity: Identity | None, settings: AllSettings
+) -> AsyncIterator[CheckResult]:
     for finding in (*_check_machine(), *_check_certificate(identity)):
         yield finding
     if address is None:
@@ -127,7 +141,7 @@ async def _run_checks(address: str | None, identity: Identity | None) -> AsyncIt
         if facts is not None:
             yield rules.mtu(facts.mtu, facts.mss)
         if status is not None and facts is not None:
-            async for finding in _check_path(coordinator, identity, facts, status):
+            async for finding in _check_path(coordinator, identity, facts, status, settings):
                 yield finding
 
 
@@ -249,7 +263,11 @@ async def _explain_status_error(
 
 
 async def _check_path(
-    address: str, identity: Identity | None, facts: PathFacts, status: pb.StatusReply
+    address: str,
+    identity: Identity | None,
+    facts: PathFacts,
+    status: pb.StatusReply,
+    settings: AllSettings,
 ) -> AsyncIterator[CheckResult]:
     """Checks the round trip, version, clock, throughput and reachability of a working path."""
     from atoll import __version__
@@ -276,7 +294,7 @@ async def _check_path(
     if passes:
         async for finding in _check_throughput(echoes, facts):
             yield finding
-    async for finding in _check_reachability(echoes, facts, status):
+    async for finding in _check_reachability(echoes, facts, status, settings):
         yield finding
 
 
@@ -296,11 +314,11 @@ async def _check_throughput(echoes: EchoClient, facts: PathFacts) -> AsyncIterat
 
 
 async def _check_reachability(
-    echoes: EchoClient, facts: PathFacts, status: pb.StatusReply
+    echoes: EchoClient, facts: PathFacts, status: pb.StatusReply, all_settings: AllSettings
 ) -> AsyncIterator[CheckResult]:
     """Checks that the coordinator can dial this machine, and this machine the job's islands."""
-    settings = session_settings({})
-    reached = True
+    settings, ports = all_settings.session.value, ports_needed(all_settings, status.shards)
+    reached, relays = True, False
     # Islands listen on loopback by default. For a remote job, test instead whether they could be
     # dialled if they listened on all addresses.
     loopback_only = is_loopback(settings.bind_host) and not is_loopback(facts.address)
@@ -308,13 +326,21 @@ async def _check_reachability(
         ("::" if ":" in facts.address else "0.0.0.0") if loopback_only else settings.bind_host
     )
     try:
-        answer = await echoes.dialled_back(bind_host)
-        announced = [] if loopback_only else parse_hosts(settings.advertise_host)
-        finding = rules.reached_back(
-            answer.seen, list(answer.problems), announced, here_alone=loopback_only
-        )
-        reached = not any(answer.problems)
-        yield finding
+        if ports:
+            async for finding in check_link_ports(echoes, settings, ports, bind_host):
+                reached &= finding.level is not CheckLevel.FAIL
+                yield finding
+        else:
+            answer = await echoes.dialled_back(bind_host)
+            announced = [] if loopback_only else advertised_hosts(settings.advertise_host)
+            reached = not any(answer.problems)
+            yield rules.reached_back(
+                answer.seen, list(answer.problems), announced, here_alone=loopback_only
+            )
+        may_relay = status.host_relay.allowed and not is_loopback(facts.address)
+        if may_relay and (relay := (await echoes.dial_back([], relay=True)).relay).port:
+            yield (finding := await check_relay(relay, facts.address))
+            relays = finding.level is CheckLevel.OK
     except (OSError, grpc.aio.AioRpcError) as error:
         details = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
         yield rules.warn("reached from outside", f"could not be tried: {details}", "try again")
@@ -325,4 +351,4 @@ async def _check_reachability(
             # A remote island behind NAT advertises its own loopback address, which we must skip.
             if is_loopback(facts.address) or not is_loopback(endpoint.host):
                 addresses.append((endpoint.host, endpoint.port))
-    yield rules.islands(await probes.dial_islands(endpoints), reached=reached)
+    yield rules.islands(await probes.dial_islands(endpoints), reached=reached, relays=relays)

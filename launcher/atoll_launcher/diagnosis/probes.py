@@ -191,9 +191,14 @@ class EchoClient:
                 server = await asyncio.start_server(lambda _, w: w.close(), bind_host, 0)
                 await stack.enter_async_context(server)
                 ports.append(server.sockets[0].getsockname()[1])
-            (stub,) = await stack.enter_async_context(self._stubs(1))
+            return await self.dial_back(ports)
+
+    async def dial_back(self, ports: Sequence[int], *, relay: bool = False) -> pb.DialBackReply:
+        """Asks the coordinator to dial these ports of this machine's outside address and, with
+        `relay`, to start its relay. Raises AioRpcError."""
+        async with self._stubs(1) as (stub,):
             reply: pb.DialBackReply = await stub.DialBack(
-                pb.DialBackRequest(ports=ports), timeout=ECHO_TIMEOUT_S
+                pb.DialBackRequest(ports=ports, relay=relay), timeout=ECHO_TIMEOUT_S
             )
             return reply
 

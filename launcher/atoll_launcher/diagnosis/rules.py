@@ -196,8 +196,8 @@ def reached_back(
         return warn(
             "reached from outside",
             f"no: the coordinator sees this machine as {seen}, and dialling it: {problems[0]}",
-            "fine if the others can be reached: links are made from either side. Else open the "
-            "ports of islands, or advertise an address that works: ATOLL_ADVERTISE_HOST",
+            "fine if the others can be reached: links are made from either side. Else open a "
+            "port for each process, and give the first to atoll doctor and atoll run: --link-port",
         )
     if here_alone:
         return ok(
@@ -213,10 +213,11 @@ def reached_back(
     return ok("reached from outside", f"yes, as {seen}")
 
 
-def islands(problems: dict[str, str], *, reached: bool) -> CheckResult:
+def islands(problems: dict[str, str], *, reached: bool, relays: bool = False) -> CheckResult:
     """Reports whether this machine can dial the job's islands.
 
-    `problems` comes from `dial_islands`. `reached` is true if others can dial this machine.
+    `problems` comes from `dial_islands`. `reached` is true if others can dial this machine, and
+    `relays` if it reaches the relay on the coordinator's host.
     """
     bad = {name: problem for name, problem in problems.items() if problem}
     if not problems:
@@ -227,13 +228,20 @@ def islands(problems: dict[str, str], *, reached: bool) -> CheckResult:
     text = f"{len(bad)} of {len(problems)} are not reached: {first}: {bad[first]}"
     if reached:
         return warn("islands", text, "they will dial this machine instead, which is reachable")
-    remedy = "open a port on one side (ATOLL_BIND_HOST, ATOLL_ADVERTISE_HOST)"
+    remedy = "open a port on one side (--link-port, --advertise)"
     if len(bad) < len(problems):
         return warn(
             "islands",
             text,
             "neither side can dial the other, so their traffic goes through an island that both "
             f"reach and uses its bandwidth; {remedy} if that is slow",
+        )
+    if relays:
+        return warn(
+            "islands",
+            text,
+            "neither side can dial the other, so their traffic goes through the coordinator's host "
+            f"and uses its bandwidth; {remedy} if that is slow",
         )
     advice = f"neither side can dial the other, and no island can relay: {remedy}"
     return fail("islands", text, advice)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.config import BUSY_S, parse_address
+from atoll.control.relay_options import RelayOptions
 from atoll.control.server import CoordinatorServer
 from atoll.control.server_options import ServerOptions, job_options
 from atoll.store.locate import open_store
@@ -33,6 +34,8 @@ class EmbeddedCoordinator:
     busy_s: float = BUSY_S
     islands: frozenset[str] = frozenset()
     """The islands that run on this machine, under this launcher."""
+    relay: RelayOptions | None = None
+    """None forbids relaying through this process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +44,7 @@ class RunningCoordinator:
 
     address: str
     metrics_port: int
+    relay_note: str = ""
 
 
 def _tls_options(authority: Path | None) -> dict[str, Any]:
@@ -64,6 +68,7 @@ async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoor
         ServerOptions(
             coordinator=job_options(wanted.job, wanted.min_islands, wanted.busy_s),
             listen=wanted.listen,
+            relay=wanted.relay,
             store=open_store(wanted.store, job=wanted.job),
             own_islands=wanted.islands,
             **_tls_options(wanted.authority),
@@ -77,6 +82,8 @@ async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoor
         host = parse_address(wanted.listen)[0]
         host = ANY_HOST.get(host, host)
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        yield RunningCoordinator(address=address, metrics_port=metrics_port)
+        yield RunningCoordinator(
+            address=address, metrics_port=metrics_port, relay_note=server.relay.note
+        )
     finally:
         await server.stop("the launcher that hosts the coordinator has ended")

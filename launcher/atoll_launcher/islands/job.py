@@ -188,8 +188,8 @@ class Job:
             authority="" if self._plan.authority is None else str(self._plan.authority),
             secure=self._plan.identity is not None,
         )
-        if self._plan.note:
-            self._emit(Kind.NOTE, message=self._plan.note)
+        for note in filter(None, (self._plan.note, *self._plan.port_notes)):
+            self._emit(Kind.NOTE, message=note)
         self._loop.set_exception_handler(self._on_loop_exception)
         observing = asyncio.ensure_future(self._observer.run())
         logs = asyncio.ensure_future(self._logs.run())

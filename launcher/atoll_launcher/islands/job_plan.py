@@ -44,6 +44,8 @@ class JobPlan:
     """Where other machines find the coordinator, if this launcher hosts it."""
     note: str = ""
     """A message to show at startup."""
+    port_notes: tuple[str, ...] = ()
+    """The lines that say which ports to open."""
     spot: str | None = None
     """The cloud whose spot notices to watch."""
     first_floor: int = 0

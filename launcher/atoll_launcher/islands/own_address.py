@@ -8,7 +8,7 @@ import struct
 import sys
 from collections.abc import Mapping, Sequence
 
-from atoll.config import parse_address, parse_hosts
+from atoll.config import advertised_hosts, parse_address
 from atoll.errors import ConfigError
 from atoll.trust.exposure import is_loopback
 
@@ -31,7 +31,7 @@ def address_for_joiners(address: str, *, listen: str, advertised: str) -> str:
     """Returns where other machines find a coordinator that local islands reach at `address`."""
     if parse_address(listen)[0] not in ("0.0.0.0", "::"):
         return address
-    hosts = [host for host in parse_hosts(advertised) if not is_loopback(host)]
+    hosts = [host for host in advertised_hosts(advertised) if not is_loopback(host)]
     host, port = hosts[0] if hosts else socket.gethostname(), parse_address(address)[1]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

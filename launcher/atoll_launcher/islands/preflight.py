@@ -52,10 +52,13 @@ def check_environment(env: Mapping[str, str]) -> None:
         )
 
 
-def check_port(host: str, port: int, option: str, *, is_fixed: bool = False) -> None:
+def check_port(
+    host: str, port: int, option: str, *, is_fixed: bool = False, hint: str = ""
+) -> None:
     """Raises LauncherError, naming `option`, if the address cannot be listened on.
 
     `is_fixed` means that other machines must know the port, so the error does not suggest port 0.
+    A `hint` replaces the end of the message.
     """
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(
@@ -68,7 +71,7 @@ def check_port(host: str, port: int, option: str, *, is_fixed: bool = False) -> 
             probe.listen(1)
     except (OSError, UnicodeError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        hint = " on all machines" if is_fixed else ", or port 0 for any free port"
+        hint = hint or (" on all machines" if is_fixed else ", or port 0 for any free port")
         raise LauncherError(
             f"cannot listen on {host}:{port}: {reason.lower()}; choose another address with "
             f"{option}{hint}"

@@ -13,13 +13,13 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from atoll.config import parse_address, parse_hosts
+from atoll.config import advertised_hosts, parse_address
 from atoll.machine import usable_cores
 from atoll.pb import control_pb2 as pb
-from atoll.trust.exposure import check_island
+from atoll.trust.exposure import check_island, is_loopback
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import preflight, stored
+from atoll_launcher.islands import open_ports, preflight, stored
 from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
 from atoll_launcher.islands.advice import advice_for
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
@@ -32,7 +32,7 @@ from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.islands.traces import traceback_lines
 from atoll_launcher.islands.worker_pools import add_workers
 from atoll_launcher.outlets.outlets import open_outlets
-from atoll_launcher.settings import AllSettings, IslandPlan, RunSettings
+from atoll_launcher.settings import AllSettings, IslandPlan, RunSettings, advertise_variables
 from atoll_launcher.trust.access import Access, access_of
 from atoll_launcher.watch import ended_jobs, running_jobs
 from atoll_launcher.watch.display import make_display
@@ -71,6 +71,7 @@ def run(request: RunRequest) -> int:
     if request.join is None and (url := request.settings.session.value.checkpoint_url):
         running_jobs.check_not_saving_in(url)
     _check_ports(settings, request.join is None)
+    open_ports.check_free(request.settings.session.value, open_ports.ports_needed(request.settings))
     access = access_of(request.settings, hosts=request.join is None, token=request.token)
     check_exposure(request.settings, trusted=access.identity is not None)
     enrolled = access.folder if access.name else None
@@ -109,7 +110,7 @@ def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
     if run.nnodes > 1:
         check_island(
             bind_host=session.bind_host,
-            advertise_hosts=parse_hosts(session.advertise_host),
+            advertise_hosts=advertised_hosts(session.advertise_host),
             trusted=trusted,
             insecure=run.insecure or session.insecure,
         )
@@ -145,6 +146,7 @@ async def _run(
         )
         shares = AcceleratorShares(accelerators, os.environ)
         plan = _make_plan(request, settings, access, contact, log_dir, shares)
+        plan = await _with_fixed_ports(plan, request.settings, contact)
         operator = None if settings.authority is None else settings.authority / "operator"
         tls_dir = access.folder if operator is None else operator
         session = request.settings.session.value
@@ -183,6 +185,33 @@ async def _run(
     return outcome, failure, display.shows_output, job.stored
 
 
+async def _with_fixed_ports(plan: JobPlan, settings: AllSettings, contact: JobContact) -> JobPlan:
+    """Gives the islands their turns at fixed ports. Whoever fixes ports wants to be dialled, so the
+    islands advertise an address even if none is given."""
+    session = settings.session.value
+    ports = open_ports.ports_needed(settings, contact.shard_groups)
+    if not ports:
+        return plan
+    variables: dict[str, str] = {}
+    if settings.session.origins["advertise_host"] == "default":
+        hosts = parse_address(contact.join_address)[0] if plan.hosts else ""
+        hosts = hosts or await open_ports.hosts_to_advertise(contact.address, plan.identity)
+        if hosts and not is_loopback(hosts):
+            variables = advertise_variables(hosts, session.bind_host)
+            bind_host = variables.get("ATOLL_BIND_HOST", session.bind_host)
+            session = replace(session, advertise_host=hosts, bind_host=bind_host)
+    open_ports.check_free(session, ports)
+    return replace(
+        plan,
+        islands=tuple(
+            replace(island, link_slot=slot, link_slots=len(plan.islands))
+            for slot, island in enumerate(plan.islands)
+        ),
+        session_variables={**plan.session_variables, **variables},
+        port_notes=(open_ports.describe(session, ports), *plan.port_notes),
+    )
+
+
 def _record_end(
     plan: JobPlan, outcome: Finish | None, why: str, islands: dict[str, str], stored_line: str
 ) -> None:
@@ -212,6 +241,8 @@ class JobContact:
     islands: list[str]
     metrics_port: int = 0
     history: PastEvents
+    shard_groups: int = 0
+    relay_note: str = ""
 
 
 @contextlib.asynccontextmanager
@@ -232,6 +263,9 @@ async def _coordinator(
             insecure=settings.insecure,
             busy_s=request.settings.session.value.busy_s,
             islands=frozenset(islands),
+            relay=settings.relay_options(
+                request.settings.session.value, open_ports.ports_needed(request.settings)
+            ),
         )
         async with run_embedded(coordinator) as running:
             yield JobContact(
@@ -245,6 +279,7 @@ async def _coordinator(
                 islands=islands,
                 metrics_port=running.metrics_port,
                 history=PastEvents(),
+                relay_note=running.relay_note,
             )
         return
     try:
@@ -268,7 +303,13 @@ async def _coordinator(
         islands = [multi_node_island_name(settings)]
     else:
         islands = joining_names(status, history.joined, settings.islands)
-    yield JobContact(name=status.job, address=request.join, islands=islands, history=history)
+    yield JobContact(
+        name=status.job,
+        address=request.join,
+        islands=islands,
+        history=history,
+        shard_groups=status.shards,
+    )
 
 
 def joining_names(status: pb.StatusReply, seen: Iterable[str], count: int) -> list[str]:
@@ -349,6 +390,7 @@ def _make_plan(
         identity=access.identity,
         authority=settings.authority if hosts else None,
         note=shares.note,
+        port_notes=(contact.relay_note,),
         nodes=_node_plan(settings, access, contact.islands[0]),
         first_floor=(settings.min_islands or settings.islands) if hosts else 0,
     )

@@ -29,7 +29,10 @@ from atoll_launcher.settings import IslandPlan, island_environment
 from atoll_launcher.watch.events import Event, Kind, Value
 from atoll_launcher.watch.observer import Observer
 
-_NOT_INHERITED = ("ATOLL_TLS_", "ATOLL_BIND_HOST", "ATOLL_ADVERTISE_HOST", "ATOLL_CHECKPOINT_")
+_NOT_INHERITED = (
+    *("ATOLL_TLS_", "ATOLL_BIND_HOST", "ATOLL_ADVERTISE_HOST", "ATOLL_CHECKPOINT_"),
+    *("ATOLL_LINK_PORT", "ATOLL_MAX_RATE"),
+)
 """These variables describe the job of all islands."""
 _EXIT_S = 1.0
 """Workers get this long to end by themselves after their gateway, which restarts no sooner."""

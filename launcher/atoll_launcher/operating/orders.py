@@ -77,12 +77,18 @@ def steer(address: str, identity: Identity | None, **fields: Any) -> tuple[Order
 
     Raises ConfirmationRequired or LauncherError, as `kill` does.
     """
-
-    async def call(stub: Any) -> Any:
-        return await stub.Steer(pb.SteerRequest(**fields), timeout=CALL_TIMEOUT_S)
-
-    reply = asyncio.run(_call_leader(address, identity, call))
+    reply = steer_reply(address, identity, **fields)
     return Orders.from_json(reply.orders), CourseNews.from_json(reply.news)
+
+
+def steer_reply(address: str, identity: Identity | None, **fields: Any) -> pb.SteerReply:
+    """Does the same as `steer`, and returns the whole reply."""
+
+    async def call(stub: Any) -> pb.SteerReply:
+        reply: pb.SteerReply = await stub.Steer(pb.SteerRequest(**fields), timeout=CALL_TIMEOUT_S)
+        return reply
+
+    return asyncio.run(_call_leader(address, identity, call))
 
 
 def logs(address: str, island: str, *, lines: int, follow: bool, identity: Identity | None) -> None:

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import click
 
-from atoll.membership.steering import Orders
+from atoll.membership.steering import CourseNews, Orders
+from atoll.rates import MAX_RATE, format_max_rate, parse_max_rate
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating.commands import ANYWAY, WHY, locate_job, with_consent
@@ -24,18 +25,28 @@ _ADDRESS = click.argument("address", metavar="[HOST:PORT]", required=False)
 
 
 @click.command("set")
-@click.argument("words", nargs=-1, metavar="[HOST:PORT] [NAME=VALUE]...")
+@click.argument("words", nargs=-1, metavar="[HOST:PORT] [ISLAND] [NAME=VALUE]...")
+@click.option("--island", "--site", metavar="NAME", default="", help="The same as ISLAND.")
 @WHY
 @ANYWAY
 @TLS
-def set_(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
+def set_(words: tuple[str, ...], island: str, why: str, anyway: bool, tls: Path | None) -> int:
     """Change settings of a running job, on all islands at one round.
 
     Without NAME=VALUE, list the settings that can change, and the changes so far.
+
+    max_rate=100mbit caps at once what ISLAND sends, or each island; max_rate=none lifts the cap.
     """
+    words, island = take_island(words, island)
     address, values = parse_words(words)
     if not values:
         _list(address, tls)
+        return exit_codes.OK
+    if island or MAX_RATE in values:
+        send_order("set", address, tls, why, values, island=island)
+        cap = format_max_rate(parse_max_rate(str(values[MAX_RATE])))
+        sends = "without a cap" if cap == "none" else f"at most {cap}"
+        print(f"stored: from now on {island or 'each island'} sends {sends}")
         return exit_codes.OK
     with_consent(lambda consent: send_order("set", address, tls, why, values, consent), anyway)
     print("stored: it takes effect within two rounds, and atoll set lists the round")
@@ -79,6 +90,20 @@ def checkpoint(address: str | None, why: str, tls: Path | None) -> int:
     return exit_codes.OK
 
 
+def take_island(words: Sequence[str], island: str) -> tuple[tuple[str, ...], str]:
+    """Returns the other words, and the island that max_rate is for unless it is given."""
+    from atoll_launcher.watch.running_jobs import is_address
+
+    text = re.sub(r"\s*=\s*", "=", " ".join(words))
+    text = re.sub(r"(?i)(max[-_]rate=[\d.]+) (?=[kmgt]i?b)", r"\1", text)  # 100 Mbit/s
+    rest = text.split()
+    if not island and re.search(r"(?i)max[-_]rate=", text):
+        names = [word for word in rest if "=" not in word and not is_address(word)]
+        island = names[0] if names else ""
+        rest = [word for word in rest if word != island]
+    return tuple(rest), island
+
+
 def parse_words(words: Sequence[str]) -> tuple[str | None, dict[str, object]]:
     """Returns the address, if any, and the values by name. Raises LauncherError."""
     from atoll_launcher.watch.running_jobs import is_address
@@ -95,7 +120,7 @@ def parse_words(words: Sequence[str]) -> tuple[str | None, dict[str, object]]:
         elif name in values:
             raise LauncherError(f"{name} is given twice")
         else:
-            values[name] = _value_of(text)
+            values[name] = text if name == MAX_RATE else _value_of(text)
     return address, values
 
 
@@ -113,6 +138,7 @@ def send_order(
     why: str,
     values: Mapping[str, object] | None = None,
     anyway: bool = False,
+    island: str = "",
 ) -> Orders:
     """Gives an order in the user's name, and returns the job's orders."""
     from atoll_launcher.operating import orders
@@ -127,14 +153,18 @@ def send_order(
         author=f"{user}@{socket.gethostname()}",
         why=why.encode(errors="replace").decode(),
         anyway=anyway,
+        island=island,
     )[0]
 
 
 def _list(address: str | None, tls: Path | None) -> None:
     from atoll_launcher.operating import orders
 
-    given, news = orders.steer(*locate_job(address, tls))
+    reply = orders.steer_reply(*locate_job(address, tls))
+    given, news = Orders.from_json(reply.orders), CourseNews.from_json(reply.news)
     print(*(f"{name}={value}" for name, value in news.settings.items()))
+    for site, rate in sorted(reply.max_rates.items()):
+        print(f"{MAX_RATE}={format_max_rate(rate)} for {site or 'each island'}")
     for order in (*news.log, *(one for one in given.orders if one.number > news.obeyed)):
         at = f"{datetime.fromtimestamp(order.unix_s):%Y-%m-%d %H:%M}" if order.unix_s else ""
         waits = not order.round and order.kind != "resume"

@@ -10,13 +10,12 @@ from datetime import datetime, time, timedelta
 from decimal import Decimal
 
 from atoll.errors import MisuseError
+from atoll.rates import parse_rate as parse_rate
 
 _NUMBER = r"((?:\d+(?:\.\d*)?|\.\d+)(?:e\+?\d{1,4})?) ?"
-_RATE = re.compile(_NUMBER + r"([kmgt])bit(?:/s)?", re.ASCII | re.IGNORECASE)
 _TIME = re.compile(_NUMBER + r"(us|ms|s)", re.ASCII | re.IGNORECASE)
 _DURATION = re.compile(_NUMBER + r"(ms|s|min|m|h|d|y)", re.ASCII | re.IGNORECASE)
 _COUNT = re.compile(_NUMBER + r"([kmbt]?)", re.ASCII | re.IGNORECASE)
-_RATES = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _TIMES = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 _DURATIONS = {
     "ms": 1e-3,
@@ -30,21 +29,9 @@ _DURATIONS = {
 _COUNTS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 _WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
-SLOWEST_BITS_PER_S, FASTEST_BITS_PER_S = 1e4, 1e13
 MAX_RTT_S = 60.0
 MAX_DURATION_S = 1000 * _DURATIONS["y"]
 MAX_COUNT = 10**12
-
-
-def parse_rate(what: str, text: str) -> float:
-    """Parses a rate such as 1gbit or 200mbit/s into bytes per second. Raises MisuseError."""
-    match = _RATE.fullmatch(text.strip())
-    if match is None:
-        raise MisuseError(f"{what}: '{text}' is not a rate; write it like 200mbit or 1.5gbit")
-    bits = float(match[1]) * _RATES[match[2].lower()]
-    if not SLOWEST_BITS_PER_S <= bits <= FASTEST_BITS_PER_S:
-        raise MisuseError(f"{what}: the rate {text.strip()} is not in 10kbit .. 10tbit")
-    return bits / 8
 
 
 def parse_time(what: str, text: str) -> float:
@@ -77,7 +64,7 @@ def parse_line(what: str, text: str) -> tuple[float, float, float]:
             f"{what}: '{text}' is not a link; write rate and round trip, like 1gbit,80ms or "
             "100mbit/1gbit,80ms for another rate up than down"
         )
-    directions = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=bit/s)/", rates.strip(), flags=re.IGNORECASE)
+    directions = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=[/p]s)/", rates.strip(), flags=re.IGNORECASE)
     if len(directions) > 2:
         raise MisuseError(f"{what}: '{rates}' has more than two rates, up and down")
     up = parse_rate(what, directions[0])

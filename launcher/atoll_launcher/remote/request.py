@@ -20,8 +20,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from atoll.config import TomlTable, load, nearest, parse_address, setting
+from atoll.config import (
+    TomlTable,
+    advertised_hosts,
+    format_address,
+    load,
+    nearest,
+    parse_address,
+    parse_advertised,
+    setting,
+)
+from atoll.control.relay_options import RelaySettings
 from atoll.errors import ConfigError
+from atoll.rates import parse_max_rate
 from atoll.text_files import parse_toml
 from atoll.trust.names import check_name
 from atoll_launcher.islands.spot import parse_spot
@@ -115,7 +126,10 @@ class MachineTable:
     )
     env: str = setting("", "NAME=VALUE words for its environment.", check=assignments)
     address: str | None = setting(
-        None, "Name or address under which the others reach it; not set: ssh's host."
+        None,
+        "Name or address under which the others reach it, as HOST:PORT if a router maps its port "
+        "to another; not set: ssh's host.",
+        check=lambda text: text and parse_advertised(text),
     )
 
     @property
@@ -131,16 +145,20 @@ class MachineTable:
     @property
     def reached_at(self) -> str:
         """The host name or address at which the others reach it."""
-        return self.address or ("127.0.0.1" if self.is_local else self.ssh.rpartition("@")[2])
+        if self.address:
+            return ",".join(advertised_hosts(self.address))
+        return "127.0.0.1" if self.is_local else self.ssh.rpartition("@")[2]
 
     @property
     def binds(self) -> str:
         """The address on which it listens."""
-        return "127.0.0.1" if self.reached_at in ("127.0.0.1", "localhost") else "0.0.0.0"
+        if self.reached_at in ("127.0.0.1", "localhost"):
+            return "127.0.0.1"
+        return "::" if ":" in self.reached_at else "0.0.0.0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CoordinatorTable(MachineTable):
+class CoordinatorTable(MachineTable, RelaySettings):
     """The [coordinator] table."""
 
     port: int = setting(7000, "Port to listen on.", minimum=1, maximum=65535)
@@ -157,14 +175,13 @@ class CoordinatorTable(MachineTable):
     @property
     def listens(self) -> str:
         """The HOST:PORT on which it listens."""
-        return self.listen or f"{self.binds}:{self.port}"
+        return self.listen or format_address(self.binds, self.port)
 
     @property
     def advertises(self) -> str:
         """The HOST:PORT that islands dial."""
-        host = self.reached_at
-        port = parse_address(self.listens)[1]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        mapped = parse_advertised(self.address)[0][1] if self.address else None
+        return format_address(self.reached_at, mapped or parse_address(self.listens)[1])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,6 +191,13 @@ class HostTable(MachineTable):
     islands: int = setting(1, "Islands on this host.", minimum=1, maximum=1024)
     nproc_per_node: int | None = setting(None, "Processes per island.", minimum=1, maximum=256)
     spot: str | None = setting(None, "The same as atoll run --spot.", check=parse_spot)
+    link_port: int = setting(0, "The same as atoll run --link-port.", minimum=0, maximum=65535)
+    max_rate: str | None = setting(None, "The same as atoll run --max-rate.", check=parse_max_rate)
+
+    @property
+    def advertises(self) -> str:
+        """The HOST[:PORT] that other islands dial."""
+        return self.address or self.reached_at
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,14 +23,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import assert_never
 
-from atoll.config import load
+from atoll.config import SessionSettings, load, parse_address
 from atoll.pb import control_pb2 as pb
+from atoll.session.link_ports import first_port
 from atoll.trust.exposure import is_loopback
 from atoll.trust.identity import Identity
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis.doctor import diagnose_failed_join
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import preflight, stored
+from atoll_launcher.islands import open_ports, preflight, stored
 from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.job import DRAINED, REMOVAL_REASONS, STOP_SIGNALS
 from atoll_launcher.islands.supervisor import COMPLETED_ELSEWHERE, Supervisor
@@ -132,12 +133,32 @@ def notes(request: UpRequest) -> list[str]:
     return warnings
 
 
+def ports_to_open(request: UpRequest) -> list[str]:
+    """Returns a line for each machine with fixed ports that others dial."""
+    groups = max(host.nproc_per_node or 1 for host in request.hosts.values())
+    lines, place = [], request.coordinator
+    if not is_loopback(place.reached_at):
+        port = parse_address(place.listens)[1]
+        relay = port + 1 if place.relay_port is None else place.relay_port
+        also = f", and {relay} if islands cannot dial each other"
+        lines.append(
+            f"{COORDINATOR}: open TCP port {port}{also if relay and not place.no_relay else ''}"
+        )
+    for name, host in request.hosts.items():
+        given = {"link_port": host.link_port, "advertise_host": host.advertises}
+        session = load(SessionSettings, overrides=given, override_name=lambda _: "ssh").value
+        if first := first_port(session):
+            ports = range(first, first + host.islands * groups)
+            lines.append(f"{name}: {open_ports.describe(session, ports)}")
+    return lines
+
+
 def dry_run(request: UpRequest) -> list[str]:
     """Returns the commands that `atoll up` would run, in order, with placeholders for tokens."""
     name = request.job.name
     folder = f".atoll/up-{name}/certs"
     certs = shlex.quote(folder)
-    lines = [f"# {note}" for note in notes(request)]
+    lines = [f"# {note}" for note in (*notes(request), *ports_to_open(request))]
     for host, machine in {COORDINATOR: request.coordinator, **request.hosts}.items():
         if not machine.is_local:
             lines.append(f"{up_commands.ssh_try(machine)}  # is {host} there, with atoll on it?")
@@ -272,7 +293,7 @@ class Up:
             authority=os.path.relpath(self._trust.folder),
             secure=True,
         )
-        for note in notes(self._request):
+        for note in (*notes(self._request), *ports_to_open(self._request)):
             self._note(note)
         observer = Observer(
             self._address, self._on_job_event, lambda status: None, identity=self._operator

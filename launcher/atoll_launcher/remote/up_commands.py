@@ -75,6 +75,9 @@ def coordinator(request: UpRequest, store: str, certs: str) -> Command:
         "--tls", f"{certs}/coordinator",
         "--authority", certs,
         *([] if place.metrics_port < 0 else ["--metrics-port", str(place.metrics_port)]),
+        *([] if place.relay_port is None else ["--relay-port", str(place.relay_port)]),
+        *(["--relay-advertise", place.relay_advertise] if place.relay_advertise else []),
+        *(["--no-relay"] if place.no_relay else []),
     ]  # fmt: skip
     return Command(words=on_machine(place, words), env=assignments(place.env))
 
@@ -114,6 +117,8 @@ def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Com
         *shards,
         "--max-restarts", str(job.max_restarts),
         "--plain",
+        *(["--link-port", str(host.link_port)] if host.link_port else []),
+        *(["--max-rate", host.max_rate] if host.max_rate else []),
         *(["--spot", host.spot] if host.spot else []),
         *(["-m", job.module] if job.module else [job.script]), *shlex.split(job.args),
     ]  # fmt: skip
@@ -122,7 +127,7 @@ def launcher(request: UpRequest, name: str, token: str, fingerprint: str) -> Com
         "ATOLL_TOKEN": token,
         "ATOLL_TLS_DIR": identity_folder(name, fingerprint),
         "ATOLL_BIND_HOST": host.binds,
-        "ATOLL_ADVERTISE_HOST": host.reached_at,
+        "ATOLL_ADVERTISE_HOST": host.advertises,
         **({} if job.threads is None else {"ATOLL_THREADS": str(job.threads)}),
         **({"ATOLL_LAUNCHERS": str(launchers)} if launchers > 1 else {}),
         **({"ATOLL_SHARD_GROUPS": str(max(sizes))} if len(sizes) > 1 else {}),

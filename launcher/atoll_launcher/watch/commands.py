@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating.commands import locate_job
 from atoll_launcher.planning.units import parse_duration
+from atoll_launcher.settings import advertise_variables, load_settings, option_variables
 from atoll_launcher.trust.commands import TLS, identity
 
 _ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required=False)
@@ -26,18 +28,34 @@ _ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required
     help="Also try each accelerator, their process group, memory, disk and a write to "
     "ATOLL_CHECKPOINT_URL; it takes about a minute.",
 )
+@click.option("--link-port", type=int, metavar="N", help="Have the coordinator dial this port.")
+@click.option("--advertise", metavar="HOST[:PORT][,...]", help="As for atoll run.")
+@click.option("--nproc-per-node", type=int, metavar="K", help="Try a port for each process.")
+@click.option("--islands", type=int, metavar="N", help="Try the ports of this many islands.")
 @TLS
-def doctor(address: str | None, as_json: bool, node: bool, tls: Path | None) -> int:
+def doctor(
+    address: str | None,
+    as_json: bool,
+    node: bool,
+    tls: Path | None,
+    link_port: int | None,
+    advertise: str | None,
+    **counts: int | None,
+) -> int:
     """Diagnose the connection from this machine to a job, and suggest fixes."""
     from atoll_launcher.diagnosis.doctor import run_doctor
 
+    env = os.environ | option_variables(link_port=link_port)
+    if advertise is not None:
+        env |= advertise_variables(advertise, load_settings(None, env, {}).session.value.bind_host)
+    settings = load_settings(None, env, {key: n for key, n in counts.items() if n is not None})
     try:
         coordinator, credentials = locate_job(address, tls)
     except LauncherError:
         if address is not None:
             raise
         return run_doctor(None, identity(tls), as_json=as_json, node=node)
-    return run_doctor(coordinator, credentials, as_json=as_json, node=node)
+    return run_doctor(coordinator, credentials, as_json=as_json, node=node, settings=settings)
 
 
 @click.command("links")

@@ -8,6 +8,8 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from atoll.config import format_address
+from atoll.membership.messages import HOST_RELAY, HOST_RELAY_NAME
 from atoll.pb import control_pb2 as pb
 from atoll.trust.identity import Identity
 from atoll.watching.phrases import span
@@ -78,7 +80,7 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
                 "island": peer.info.island,
                 "shard": peer.info.shard,
                 "order": peer.info.order,
-                "endpoints": [f"{e.host}:{e.port}" for e in peer.info.endpoints],
+                "endpoints": [format_address(e.host, e.port) for e in peer.info.endpoints],
                 "rank": _rank(status, peer),
                 "state": peer.state,
                 "heard_ago_s": peer.heard_ago_s,
@@ -113,6 +115,7 @@ def status_object(status: pb.StatusReply) -> dict[str, object]:
         "relayed": [
             dict(zip(("one", "other", "relay"), names, strict=True)) for names in _relayed(status)
         ],
+        "host_relay": _message_object(status.host_relay),
         "leader": status.leader,
         "leader_changes": status.leader_changes,
         "store": status.store,
@@ -145,6 +148,7 @@ def _message_object(message: Message) -> dict[str, object]:
 def _relayed(status: pb.StatusReply) -> list[tuple[str, str, str]]:
     """Returns the names (one, other, relay) of each relayed pair."""
     names = {peer.info.id: peer.info.island for peer in status.peers}
+    names[HOST_RELAY] = HOST_RELAY_NAME
     entries = [(r.one, r.other, r.relay) for r in status.relayed]
     named = [tuple(names.get(peer, peer.hex()[:8]) for peer in entry) for entry in entries]
     return sorted({(one, other, relay) for one, other, relay in named})
@@ -173,6 +177,11 @@ def _print_table(address: str, status: pb.StatusReply) -> None:
         console.print(_table(status, console.width))
     for one, other, relay in _relayed(status):
         console.print(f"{other} reaches {one} through {relay}")
+    if (relay_ := status.host_relay).bytes or relay_.connections:
+        console.print(
+            f"{HOST_RELAY_NAME} has relayed {scaled_bytes(relay_.bytes)} on port {relay_.port}, "
+            f"and carries {relay_.connections} connections"
+        )
     for line in _departure_lines(status):
         console.print(line, soft_wrap=True, markup=False)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import secrets
 import threading
@@ -46,6 +47,7 @@ from atoll.membership.peer_events import (
     FenceEngine,
     GatherInIsland,
     InstallEngine,
+    LimitRate,
     MessageReceived,
     PeerAction,
     PeerEnded,
@@ -92,6 +94,8 @@ class ControlClient:
         processes: int | None = None,
         engine_factory: Callable[[PeerId, bytes], Engine],
         advertise_hosts: Sequence[str] = ("127.0.0.1",),
+        advertise_ports: Sequence[int | None] = (),
+        max_rate_bytes_per_s: float = 0.0,
         connect_timeout_s: float = 20.0,
         on_op_ended: Callable[[int], None],
         on_fence_over: Callable[[str, float], None] = lambda kind, seconds: None,
@@ -110,6 +114,8 @@ class ControlClient:
             shard: This peer's index among the `shards` peers of its island.
             engine_factory: Creates a listening engine from the peer id and the job's secret, once
                 the coordinator has welcomed this peer.
+            advertise_ports: The port at each of `advertise_hosts`, where it is not the engine's.
+            max_rate_bytes_per_s: The island's cap, until an operator sets another; 0 is none.
             on_op_ended: Called on the control thread for each op that ends.
             steps: Returns the program's count of optimizer steps, for heartbeats.
             activity: Supplies the rest of each heartbeat, and receives the answers.
@@ -128,7 +134,7 @@ class ControlClient:
         self._on_sample = on_sample
         self._job = job
         self._engine_factory = engine_factory
-        self._advertise_hosts = tuple(advertise_hosts)
+        self._advertised = tuple(itertools.zip_longest(advertise_hosts, advertise_ports))
         self._connect_timeout_s = connect_timeout_s
         self._on_op_ended = on_op_ended
         self._on_fence_over = on_fence_over
@@ -142,6 +148,7 @@ class ControlClient:
             probes=probes,
             coordinators=coordinators,
             leave_s=leave_s,
+            max_rate_bytes_per_s=max_rate_bytes_per_s,
         )
         self._machine = self._new_machine()
         self._identity = identity
@@ -376,7 +383,7 @@ class ControlClient:
                 self._post(AppSteps(steps=self._steps()))
             case Expect() | Dial() | Carry() | Drop() | FenceEngine() | InstallEngine() | Probe():
                 self._command(action)
-            case GatherInIsland():
+            case GatherInIsland() | LimitRate():
                 self._command(action)
             case _:
                 assert_never(action)
@@ -412,7 +419,7 @@ class ControlClient:
             coming=machine.coming,
             orders=machine.orders,
             links_measured=self._links_measured,
-            line_bytes_per_s=self._line_bytes_per_s,
+            line_bytes_per_s=min(filter(None, (self._line_bytes_per_s, machine.cap)), default=0.0),
             history=self._history,
         )
 
@@ -457,7 +464,7 @@ class ControlClient:
             names_of=self._certificate_names,
         )
         self._driver.attach()
-        endpoints = tuple(Endpoint(host=host, port=engine.port) for host in self._advertise_hosts)
+        endpoints = tuple(Endpoint(host=h, port=p or engine.port) for h, p in self._advertised)
         self._drive(EngineStarted(endpoints=endpoints))
 
     def _certificate_names(self, island: str) -> list[str]:

@@ -217,6 +217,11 @@ def _measure(value: Any) -> m.Measure:
     )
 
 
+def _max_rate(value: float) -> m.MaxRate:
+    fields.require(value == 0 or fields.MAX_SHARDS <= value < math.inf, f"a cap of {value}")
+    return m.MaxRate(bytes_per_s=value)
+
+
 _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
     "welcome": _welcome,
     "peers": lambda v: m.Peers(
@@ -240,6 +245,7 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
     "stop": lambda v: m.StopNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
     "orders": lambda v: fields.parsed(v, Orders.from_json),
     "drain": lambda v: m.DrainNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
+    "max_rate": _max_rate,
     "not_leader": lambda v: m.NotLeader(
         leader=fields.text(v.leader, fields.MAX_TEXT, "a leader"),
         message=fields.text(v.message, fields.MAX_TEXT, "a message"),
@@ -323,6 +329,8 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
             return pb.CoordinatorMessage(orders=message.to_json())
         case m.DrainNotice(message=text):
             return pb.CoordinatorMessage(drain=pb.DrainNotice(message=text[: fields.MAX_TEXT]))
+        case m.MaxRate(bytes_per_s=rate):
+            return pb.CoordinatorMessage(max_rate=rate)
         case m.NotLeader(leader=leader, message=text):
             return pb.CoordinatorMessage(
                 not_leader=pb.NotLeader(leader=leader, message=text[: fields.MAX_TEXT])

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from atoll.membership.events import JobEvent, JobStatus
 from atoll.membership.messages import NOTICES, Departure
 from atoll.membership.view_change import CAUSES
+from atoll.pb import control_pb2 as pb
 from atoll.watching.verdict import KINDS, Verdict
 
 REFUSALS = (
@@ -42,6 +43,13 @@ class CoordinatorMetrics:
         self._relayed = self._gauge(
             "relayed_pairs", "Number of pairs of peers that are linked through a relay."
         )
+        self._relay_connections = self._gauge(
+            "relay_connections", "Number of connections that this host relays between islands."
+        )
+        self._relay_bytes = self._counter(
+            "relay_bytes", "Bytes that this host has relayed between islands, in both directions."
+        )
+        self._relayed_bytes = 0
         self._streams = self._gauge(
             "streams", "Number of open streams from peers, registered or not."
         )
@@ -129,6 +137,12 @@ class CoordinatorMetrics:
             self._loss.set(status.loss)
         self._advance_counter(self._changes, "view", status.view_changes)
         self._advance_counter(self._departures, "left", status.departures)
+
+    def observe_relay(self, relay: pb.HostRelay) -> None:
+        """Updates the metrics of the relay on this host."""
+        self._relay_connections.set(relay.connections)
+        self._relay_bytes.inc(relay.bytes - self._relayed_bytes)
+        self._relayed_bytes = relay.bytes
 
     def observe_verdict(self, verdict: Verdict) -> None:
         """Updates the health metrics from a verdict."""

@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from atoll.control.channel import unary_handler
+from atoll.control.fields import pb_relay_address
 from atoll.membership.events import MeasureRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import Role
 
 if TYPE_CHECKING:
+    from atoll.control.host_relay import HostRelay
     from atoll.control.term import Term
     from atoll.control.trust_calls import AccessControl
 
@@ -37,9 +39,12 @@ MAX_ECHO_BACKLOG_S = 1.0
 class Diagnosis:
     """Handlers of the ShowLinks, Echo and DialBack calls."""
 
-    def __init__(self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]]) -> None:
+    def __init__(
+        self, trust: AccessControl, leading: Callable[[Any], Awaitable[Term]], relay: HostRelay
+    ) -> None:
         """Takes `leading`, which returns the current term or aborts the call on a standby."""
         self._trust = trust
+        self._relay = relay
         self._term_or_abort = leading
         self._dials = asyncio.Semaphore(DIALS)
         self._free_at_s = 0.0
@@ -97,7 +102,8 @@ class Diagnosis:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many at once; try later")
         async with self._dials:
             problems = await asyncio.gather(*(_try_connect(host, port) for port in request.ports))
-        return pb.DialBackReply(problems=problems, seen=host)
+        relay = self._relay.listen() if request.relay else None
+        return pb.DialBackReply(problems=problems, seen=host, relay=pb_relay_address(relay))
 
 
 async def _try_connect(host: str, port: int) -> str:

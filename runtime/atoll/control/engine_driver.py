@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from atoll.control import link_report
 from atoll.control.engine_events import from_engine
-from atoll.membership.messages import Endpoint, LinkFigures, PeerId
+from atoll.membership.messages import HOST_RELAY, Endpoint, LinkFigures, PeerId
 from atoll.membership.peer_events import (
     Carry,
     Dial,
@@ -25,6 +25,7 @@ from atoll.membership.peer_events import (
     FenceEngine,
     GatherInIsland,
     InstallEngine,
+    LimitRate,
     LinkDown,
     PeerEvent,
     Probe,
@@ -42,7 +43,13 @@ _OUTCOME_TIMEOUT_NS = 1_000_000_000
 """An op's outcome is stored just after its event is sent."""
 _NEVER_NS = 2**63 - 1  # `_core.NEVER_NS`
 
-EngineCommand = Expect | Dial | Carry | Drop | FenceEngine | InstallEngine | Probe | GatherInIsland
+_CONNECTIONS_THROUGH_HOST = 4
+"""The coordinator's host carries all pairs of all shard groups, with buffers for each connection.
+Four fill 1 Gbit/s at a round trip of 100 ms to the host, with Linux's default windows."""
+
+EngineCommand = (
+    Expect | Dial | Carry | LimitRate | Drop | FenceEngine | InstallEngine | Probe | GatherInIsland
+)
 
 
 def _pairs(endpoints: tuple[Endpoint, ...]) -> list[tuple[str, int]]:
@@ -169,12 +176,19 @@ class EngineDriver:
         match command:
             case Expect(peer=peer, island=island, endpoints=endpoints):
                 engine.expect(peer, _pairs(endpoints), names=self._names_of(island))
+            case Dial(peer=peer, endpoints=endpoints, certificate=uri) if peer == HOST_RELAY:
+                engine.dial(peer, _pairs(endpoints), names=[uri] if uri else [], max_connections=1)
             case Dial(peer=peer, island=island, endpoints=endpoints, detour=detour):
                 pairs, names = _pairs(endpoints), self._names_of(island)
                 if detour is None:
                     engine.dial(peer, pairs, names=names)
                 else:
-                    engine.dial(peer, pairs, detour.relay, detour.ticket, names=names)
+                    most = _CONNECTIONS_THROUGH_HOST if detour.relay == HOST_RELAY else 0
+                    engine.dial(
+                        peer, pairs, detour.relay, detour.ticket, names=names, max_connections=most
+                    )
+            case LimitRate(bytes_per_s=rate, exempt=exempt):
+                engine.limit_rate(rate, list(exempt))
             case Carry(one=one, other=other, ticket=ticket):
                 if ticket:
                     engine.carry(one, other, ticket)

@@ -156,7 +156,12 @@ def relayed(values: Any) -> tuple[m.Relayed, ...]:
     """Parses at most MAX_PEERS relayed pairs. Each relay must be a third peer."""
     require(len(values) <= MAX_PEERS, f"more than {MAX_PEERS} relayed pairs")
     entries = tuple(
-        m.Relayed(one=peer_id(v.one), other=peer_id(v.other), relay=peer_id(v.relay))
+        m.Relayed(
+            one=peer_id(v.one),
+            other=peer_id(v.other),
+            relay=peer_id(v.relay),
+            address=_relay_address(v.address) if v.HasField("address") else None,
+        )
         for v in values
     )
     for entry in entries:
@@ -167,7 +172,24 @@ def relayed(values: Any) -> tuple[m.Relayed, ...]:
 
 def pb_relayed(relayed: m.Relayed) -> pb.Relayed:
     """Encodes a relayed pair."""
-    return pb.Relayed(one=relayed.one, other=relayed.other, relay=relayed.relay)
+    address = pb_relay_address(relayed.address)
+    return pb.Relayed(one=relayed.one, other=relayed.other, relay=relayed.relay, address=address)
+
+
+def _relay_address(value: Any) -> m.RelayAddress:
+    require(0 < value.port < 65536, f"port {value.port}")
+    return m.RelayAddress(
+        host=text(value.host, MAX_NAME, "a host"),
+        port=value.port,
+        certificate=text(value.certificate, MAX_TEXT, "a certificate's name"),
+    )
+
+
+def pb_relay_address(address: m.RelayAddress | None) -> pb.RelayAddress | None:
+    """Encodes where the coordinator's host relays."""
+    if address is None:
+        return None
+    return pb.RelayAddress(host=address.host, port=address.port, certificate=address.certificate)
 
 
 def report(value: Any) -> m.Report:

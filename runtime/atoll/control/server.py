@@ -14,6 +14,7 @@ import logging
 import socket
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any, assert_never
 
 import grpc
@@ -27,6 +28,7 @@ from atoll.control.coordinator_metrics import CoordinatorMetrics
 from atoll.control.diagnosis import Diagnosis
 from atoll.control.differences import Encoder
 from atoll.control.fields import MalformedMessage
+from atoll.control.host_relay import HostRelay
 from atoll.control.leader_loop import LeaderLoop
 from atoll.control.operators import Operators
 from atoll.control.peer_stream import PeerStream, parse, write
@@ -73,7 +75,7 @@ class CoordinatorServer:
         self._options = options
         self._store = options.store
         self._leader_loop = LeaderLoop(
-            options.coordinator,
+            replace(options.coordinator, host_relays=options.relay is not None),
             options.store,
             act=self._act,
             after=self._after_event,
@@ -101,7 +103,8 @@ class CoordinatorServer:
         self._operators = Operators(
             self._access, self._term_or_abort, self._overview.health, options
         )
-        self._diagnosis = Diagnosis(self._access, self._term_or_abort)
+        self.relay = HostRelay(options.coordinator.job, options.relay, options.identity)
+        self._diagnosis = Diagnosis(self._access, self._term_or_abort, self.relay)
         self._streams: dict[int, PeerStream] = {}
         self._numbers = itertools.count(1)
         self._encoder = Encoder()
@@ -152,6 +155,11 @@ class CoordinatorServer:
         leading = asyncio.create_task(self._leader_loop.run(self._address), name="atoll-lead")
         renewing = asyncio.create_task(self._access.certificates.keep_renewed(self._store.leader))
         self._tasks = [leading, asyncio.create_task(self._observe()), renewing]
+        try:
+            self.relay.plan(host, bound)
+        except ConfigError:
+            await self.stop(hand_over=True)
+            raise
         if not self._store.shared:
             first_term = asyncio.create_task(self._leader_loop.first.wait())
             await asyncio.wait([first_term, leading], return_when=asyncio.FIRST_COMPLETED)
@@ -206,6 +214,7 @@ class CoordinatorServer:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.relay.close()
         self._wake_watchers()
         self._operators.turn_away()  # otherwise gRPC cancels these streams and logs errors
         await server.stop(grace=2.0)
@@ -327,6 +336,8 @@ class CoordinatorServer:
             self._term.machine.note_expired(self._access.expired())
             status = self._term.machine.status(time.monotonic())
             self._overview.board.links(*self._term.machine.figures())
+        self.relay.observe(self._term, status)
+        self.metrics.observe_relay(self.relay.status())
         self.metrics.observe(status, len(self._streams), self._leader_loop.changes)
         self._overview.observe(
             status,
@@ -433,6 +444,7 @@ class CoordinatorServer:
             reply = pb.StatusReply(
                 job=self._options.coordinator.job, uptime_s=now_s - self._started_s
             )
+        reply.host_relay.CopyFrom(self.relay.status())
         reply.standby = self._term is None
         reply.leader = self._store.leader()
         reply.leader_changes = self._leader_loop.changes

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from atoll.control.relay_options import RelayOptions
 from atoll.membership.events import CoordinatorOptions
 from atoll.store import Store
 from atoll.store.memory import MemoryStore
@@ -39,6 +40,8 @@ class ServerOptions:
     """Lets joiners exchange tokens for certificates."""
     remembered: AuthorityRecord | None = None
     """The authority's record of revocations and used tokens. If None, only the store keeps them."""
+    relay: RelayOptions | None = None
+    """Lets this host relay between islands that cannot dial each other."""
     own_islands: frozenset[str] = frozenset()
     """The islands of the launcher that this coordinator runs in, which need no line to reach it.
     Without any, that is assumed of all callers from this machine."""

@@ -14,11 +14,13 @@ import grpc
 
 from atoll.collectives.options import one_of
 from atoll.errors import MisuseError
+from atoll.membership.events import MaxRateOrdered
 from atoll.membership.steering import KEPT_ORDERS, KINDS, CourseNews, Order, Orders
 from atoll.methods.stability import largest_stable_lr
 from atoll.pb import control_pb2 as pb
+from atoll.rates import MAX_RATE, parse_max_rate
 from atoll.rounds.course import settings
-from atoll.trust.names import Role
+from atoll.trust.names import Role, may_speak_for
 from atoll.watching.phrases import truncate
 
 if TYPE_CHECKING:
@@ -47,12 +49,15 @@ async def steer(
     term = await leading(context)
     orders, news = term.machine.course
     try:
+        if request.kind == "set" and (request.island or MAX_RATE in _order_of(request, "").values):
+            return await _set_max_rate(trust, term, request, context)
+        if news is None and not request.kind and term.machine.max_rates:
+            return _reply(term, CourseNews(settings={}))
         if news is None and request.kind not in ("resume", "rollback"):
             raise MisuseError(_NOT_STEERABLE)
         news = news or CourseNews(settings={})
         if request.kind:
-            caller = trust.caller(context)
-            order = _order_of(request, caller.holder.name if caller and caller.holder else "")
+            order = _order_of(request, _certificate(trust, context))
             if order.kind == "rollback":
                 order = rollbacks.begin(term, order)
             else:
@@ -68,7 +73,44 @@ async def steer(
     except MisuseError as error:
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, truncate(str(error), 400))
         raise AssertionError("abort raises") from None
-    return pb.SteerReply(orders=term.machine.course[0].to_json(), news=news.to_json())
+    return _reply(term, news)
+
+
+def _reply(term: Term, news: CourseNews) -> pb.SteerReply:
+    orders = term.machine.course[0]
+    return pb.SteerReply(
+        orders=orders.to_json(), news=news.to_json(), max_rates=term.machine.max_rates
+    )
+
+
+def _certificate(trust: AccessControl, context: Any) -> str:
+    caller = trust.caller(context)
+    return caller.holder.name if caller and caller.holder else ""
+
+
+async def _set_max_rate(
+    trust: AccessControl, term: Term, request: pb.SteerRequest, context: Any
+) -> pb.SteerReply:
+    """Stores a cap, which any job takes at any time. Raises MisuseError."""
+    order = _order_of(request, _certificate(trust, context))
+    if order.values.keys() != {MAX_RATE}:
+        raise MisuseError(
+            f"{MAX_RATE} is the only setting of a single island, and is set by itself: atoll set "
+            f"ISLAND {MAX_RATE}=100mbit"
+        )
+    try:
+        rate = parse_max_rate(str(order.values[MAX_RATE]))
+    except ValueError as error:
+        raise MisuseError(f"{MAX_RATE}: {error}") from None
+    islands = sorted({*term.machine.islands, *term.machine.seen_islands})
+    sites = {site for island in islands for site in may_speak_for(island)}
+    if request.island and request.island not in sites:
+        raise MisuseError(
+            f"this job has no island {request.island!r}; it knows {', '.join(islands) or 'none'}"
+        )
+    author = f"{order.author} ({order.why})" if order.why else order.author
+    await term.handled(MaxRateOrdered(site=request.island, bytes_per_s=rate, author=author))
+    return _reply(term, term.machine.course[1] or CourseNews(settings={}))
 
 
 def _order_of(request: pb.SteerRequest, certificate: str) -> Order:

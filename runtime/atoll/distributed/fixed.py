@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 from atoll import errors
 from atoll.collectives.handle import Handle
 from atoll.collectives.in_flight import Collectives
-from atoll.config import SessionSettings, parse_hosts
+from atoll.config import SessionSettings, advertised_hosts
 from atoll.distributed.rendezvous import Record, Rendezvous, new_identity
 from atoll.session.client import make_engine, trusted_identity
 
@@ -101,7 +101,7 @@ class FixedGroup:
         secret = rendezvous.secret_of_first(secret)
         engine = make_engine(settings, identity, peer=peer, secret=secret)
         try:
-            hosts = parse_hosts(settings.advertise_host)
+            hosts = advertised_hosts(settings.advertise_host)
             endpoints = tuple((host, engine.port) for host in hosts)
             own = Record(peer=peer, size=size, endpoints=endpoints)
             records = rendezvous.exchange(own)

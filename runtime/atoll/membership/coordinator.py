@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import assert_never
 
-from atoll.membership import orders, outage, trust
+from atoll.membership import max_rates, orders, outage, trust
 from atoll.membership.answers import on_fenced
 from atoll.membership.directory import advance_directory
 from atoll.membership.events import (
@@ -26,11 +26,13 @@ from atoll.membership.events import (
     JobStatus,
     KillRequested,
     LauncherHeard,
+    MaxRateOrdered,
     MeasureRequested,
     PeerStatus,
     Persist,
     Received,
     Redeem,
+    RelayListening,
     Revoke,
     Snapshot,
     StopRequested,
@@ -66,7 +68,7 @@ from atoll.membership.messages import (
 from atoll.membership.pulse import Pulse
 from atoll.membership.records import Peer
 from atoll.membership.registration import register
-from atoll.membership.relays import on_unreached
+from atoll.membership.relays import on_unreached, unlinked
 from atoll.membership.reports import Reports
 from atoll.membership.state import State
 from atoll.membership.steering import CourseNews, Order, Orders
@@ -126,6 +128,10 @@ class CoordinatorMachine:
                 orders.steer(state, event)
             case MeasureRequested():
                 state.measuring.asked = True
+            case RelayListening(address=address):
+                state.relays.address, state.directory.changed = address, True
+            case MaxRateOrdered():
+                max_rates.order(state, event)
             case Redeem():
                 trust.redeem(state, event)
             case Revoke():
@@ -176,6 +182,16 @@ class CoordinatorMachine:
     def revoked(self) -> Mapping[str, float]:
         """Maps a name to the Unix time up to which its certificates and tokens are revoked."""
         return self._state.trust.revoked
+
+    @property
+    def secret(self) -> bytes:
+        """The job's secret for the data plane."""
+        return self._state.secret
+
+    @property
+    def max_rates(self) -> Mapping[str, float]:
+        """The operators' caps by site, as in `MaxRateOrdered`."""
+        return self._state.job.max_rates
 
     @property
     def islands(self) -> frozenset[str]:
@@ -229,6 +245,8 @@ class CoordinatorMachine:
             departed=dict(state.history.departure_log.known),
             relayed=state.relays.all,
             unreached=state.relays.unreached,
+            unlinked=unlinked(state),
+            relay_address=state.relays.address,
             complete=state.job.complete,
             stopping=state.job.stopping,
             is_after_outage=outage.has_just_ended(state),

@@ -2,7 +2,9 @@
 
 Part of `PeerMachine`. All peers receive the same list of relayed pairs from
 `atoll.membership.relays`. The younger peer of a pair asks the relay to connect it to the older one,
-and authorizes the request with a ticket that only peers of this job can compute.
+and authorizes the request with a ticket that only peers of this job can compute. A relay
+calls the older one over a link. Islands have those anyway; the one to the coordinator's host is
+made here, and stays unknown to the rest of the machine.
 """
 
 from __future__ import annotations
@@ -11,8 +13,17 @@ import hashlib
 import hmac
 from collections.abc import Callable, Iterable
 
-from atoll.membership.messages import PeerId, PeerInfo, Relayed
-from atoll.membership.peer_events import Carry, Detour, PeerAction
+from atoll.membership.messages import (
+    HOST_RELAY,
+    Endpoint,
+    PeerId,
+    PeerInfo,
+    RelayAddress,
+    Relayed,
+)
+from atoll.membership.peer_events import Carry, Detour, Dial, Drop, LinkDown, PeerAction
+
+HOST_REDIAL_S = 0.5
 
 
 def ticket(secret: bytes, relayed: Relayed) -> bytes:
@@ -33,14 +44,28 @@ class Detours:
         self._act = act
         self._detours: dict[PeerId, tuple[PeerInfo, Detour]] = {}
         self._carried: dict[tuple[PeerId, PeerId], bytes] = {}
+        self._host: Dial | None = None  # how this peer links with the coordinator's host
+        self._host_redial_s: float | None = None
 
-    def plan(self, relayed: Iterable[Relayed], listed: Iterable[PeerInfo], secret: bytes) -> None:
-        """Applies the coordinator's latest relay assignments, skipping those with unlisted
-        peers."""
+    def plan(
+        self,
+        relayed: Iterable[Relayed],
+        listed: Iterable[PeerInfo],
+        secret: bytes,
+        coordinator: str = "",
+    ) -> None:
+        """Applies the latest relay assignments of the coordinator at the address `coordinator`,
+        skipping those with unlisted peers."""
         infos = {info.id: info for info in listed}
         self._detours.clear()
         carried: dict[tuple[PeerId, PeerId], bytes] = {}
+        host: Dial | None = None
         for entry in relayed:
+            if entry.address is not None and self._peer in (entry.one, entry.other):
+                host = _dial_of(entry.address, coordinator)
+                infos[HOST_RELAY] = PeerInfo(
+                    id=HOST_RELAY, island="", order=0, endpoints=host.endpoints
+                )
             if not {entry.one, entry.other, entry.relay} <= infos.keys():
                 continue
             if self._peer == entry.relay:
@@ -55,7 +80,38 @@ class Detours:
             if self._carried.get(pair) != pair_ticket:
                 self._act(Carry(one=pair[0], other=pair[1], ticket=pair_ticket))
         self._carried = carried
+        self._link_with_host(host)
+
+    def _link_with_host(self, host: Dial | None) -> None:
+        if host == self._host:
+            return
+        if self._host is not None:
+            self._act(Drop(peer=HOST_RELAY))
+        self._host, self._host_redial_s = host, None
+        if host is not None:
+            self._act(host)
+
+    def host_up(self) -> None:
+        """Handles the link with the coordinator's host coming up."""
+        self._host_redial_s = None
+
+    def host_down(self, event: LinkDown, now_s: float) -> None:
+        """Handles its loss, or a failed dial. This peer dials for as long as it needs the link."""
+        if event.reason != "dropped":
+            self._host_redial_s = now_s + HOST_REDIAL_S
+
+    def tick(self, now_s: float) -> None:
+        """Dials the coordinator's host if that is due."""
+        if self._host and self._host_redial_s is not None and now_s >= self._host_redial_s:
+            self._host_redial_s = None
+            self._act(self._host)
 
     def to(self, peer: PeerId) -> tuple[PeerInfo, Detour] | None:
         """Returns the relay and the detour to `peer`, or None if it is reached directly."""
         return self._detours.get(peer)
+
+
+def _dial_of(address: RelayAddress, coordinator: str) -> Dial:
+    host = address.host or coordinator.rpartition(":")[0].strip("[]")
+    endpoints = (Endpoint(host=host, port=address.port),)
+    return Dial(peer=HOST_RELAY, island="", endpoints=endpoints, certificate=address.certificate)

@@ -20,6 +20,7 @@ from atoll.membership.messages import (
     PeerInfo,
     PeerMessage,
     Peers,
+    RelayAddress,
     Relayed,
     Report,
 )
@@ -33,6 +34,7 @@ class CoordinatorOptions:
 
     job: str
     min_islands: int = 1  # needed for the first view, and again after all members are gone
+    host_relays: bool = False  # whether the coordinator's host may relay
     heartbeat_s: float = 1.0
     heartbeat_timeout_s: float = 10.0  # a peer that sends nothing for this long is expelled
     reconnect_grace_s: float = 2.0  # for a broken stream, as the fault may be the coordinator's
@@ -146,6 +148,22 @@ class MeasureRequested:
     """An operator requests a new measurement of all links."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayListening:
+    """The relay on the coordinator's host takes connections."""
+
+    address: RelayAddress
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MaxRateOrdered:
+    """An operator caps what each island of a site sends. No site means all, and 0 no cap."""
+
+    site: str
+    bytes_per_s: float
+    author: str
+
+
 CoordinatorEvent = (
     Received
     | StreamLost
@@ -157,6 +175,8 @@ CoordinatorEvent = (
     | KillRequested
     | Order
     | MeasureRequested
+    | RelayListening
+    | MaxRateOrdered
     | Redeem
     | Revoke
 )
@@ -209,6 +229,8 @@ class Snapshot:
     orders: Orders = field(default_factory=Orders)
     regrouped: Regrouped | None = None
     barred: frozenset[str] = frozenset()  # islands that may not come back by themselves
+    max_rates: Mapping[str, float] = field(default_factory=dict)
+    """The operators' caps by site, as in `MaxRateOrdered`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -301,6 +323,16 @@ class Departed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Unlinked:
+    """Two peers without a link, one of which has given up dialling the other. `relay` is the one
+    that they are trying, if any."""
+
+    one: PeerInfo
+    other: PeerInfo
+    relay: PeerId = b""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
     job: str
     epoch: int
@@ -319,6 +351,9 @@ class JobStatus:
     relayed: tuple[Relayed, ...] = ()
     unreached: frozenset[PeerId] = frozenset()
     """Peers that another peer has failed to dial."""
+    unlinked: tuple[Unlinked, ...] = ()
+    relay_address: RelayAddress | None = None
+    """Where the coordinator's host relays, once it has had to."""
     complete: bool = False
     """Whether the last members have finished training."""
     stopping: str = ""

@@ -122,6 +122,8 @@ def expel_unreachable(state: State) -> None:
     if not state.links.severed:
         return
     for pair in list(state.links.severed):
+        if state.relays.were_both_unheard(pair, state.now_s):
+            continue
         for accused_id, accuser_id in (pair, pair[::-1]):
             accused, accuser = state.peers.get(accused_id), state.peers.get(accuser_id)
             if accused is None or accuser is None or not accuser.misses(accused):
@@ -140,7 +142,7 @@ def expel_unreachable(state: State) -> None:
     disputed = {
         pair: since_s
         for pair, since_s in state.links.severed.items()
-        if not state.relays.is_relinking(pair, state.now_s)
+        if not state.relays.is_relinking(pair, since_s, state.now_s)
     }
     is_due = any(state.now_s - since_s >= settle_s for since_s in disputed.values())
     parties = state.alive({peer for pair in disputed for peer in pair})

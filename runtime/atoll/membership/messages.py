@@ -20,6 +20,10 @@ JOB_STOPPED = "the job was stopped"
 PeerId = bytes
 """16 random bytes."""
 
+HOST_RELAY: PeerId = b"the coordinator."
+"""The id of the engine that relays on the coordinator's host. It is no member of anything."""
+HOST_RELAY_NAME = "the coordinator's host"
+
 
 class ChangeKind(enum.Enum):
     """How members move to the next view: a drain interrupts no op, an abort follows a loss."""
@@ -321,12 +325,24 @@ class Welcome:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RelayAddress:
+    """Where the coordinator's host relays. An empty `host` is the one at which the receiver reaches
+    the coordinator. `certificate` is the URI in the relay's certificate, if it has one."""
+
+    host: str = ""
+    port: int
+    certificate: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Relayed:
     """Two peers that cannot reach each other, and the one that carries bytes between them."""
 
     one: PeerId
     other: PeerId
     relay: PeerId
+    address: RelayAddress | None = None
+    """Set in a list of peers, if the relay is `HOST_RELAY`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -409,6 +425,13 @@ class DrainNotice:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class MaxRate:
+    """An operator's cap for the receiver's island, which replaces its own. 0 is none."""
+
+    bytes_per_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NotLeader:
     """This coordinator is not the leader. `leader` is the leader's HOST:PORT, or "" if unknown."""
 
@@ -428,6 +451,7 @@ CoordinatorMessage = (
     | StopNotice
     | DrainNotice
     | Orders
+    | MaxRate
     | NotLeader
     | Heartbeat
 )

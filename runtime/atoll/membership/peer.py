@@ -19,6 +19,7 @@ from atoll.membership.exile import EXILE_EPOCH, MAY_COME_BACK, Exile
 from atoll.membership.fences import Fences
 from atoll.membership.link_probes import LinkProbes
 from atoll.membership.messages import (
+    HOST_RELAY,
     JOB_STOPPED,
     UNASKED,
     ChangeKind,
@@ -37,6 +38,7 @@ from atoll.membership.messages import (
     Leave,
     Linked,
     Listening,
+    MaxRate,
     Measure,
     MeasureRequest,
     NotLeader,
@@ -69,6 +71,7 @@ from atoll.membership.peer_events import (
     EngineStarted,
     FenceEngine,
     InstallEngine,
+    LimitRate,
     LinkDown,
     LinkUp,
     MessageReceived,
@@ -112,6 +115,7 @@ class PeerMachine:
         shard: int = 0,
         shards: int = 1,
         leave_s: float = 30.0,
+        max_rate_bytes_per_s: float = 0.0,
     ) -> None:
         """Creates the machine of a peer that has not connected yet.
 
@@ -120,6 +124,7 @@ class PeerMachine:
             coordinators: Addresses of the job's coordinators, in the order in which to try them.
             shard: This peer's index among the `shards` peers of its island.
             leave_s: Time allowed between a drain request and the exit.
+            max_rate_bytes_per_s: The island's cap, of which each of its peers gets an equal part.
         """
         self.peer = peer
         self.island = island
@@ -168,6 +173,8 @@ class PeerMachine:
         self._detours = Detours(peer, act=self._act)
         self._links = PeerLinks(peer, say=self._send, act=self._act, detours=self._detours)
         self._link_probes = LinkProbes(peer, probes=probes)
+        self._max_rate = MaxRate(bytes_per_s=max_rate_bytes_per_s)
+        self._limit = LimitRate(bytes_per_s=0.0)  # the one that the engine has
         self._fences = Fences()
         self._actions: list[PeerAction] = []
         self._now_s = 0.0
@@ -196,6 +203,11 @@ class PeerMachine:
     def draining(self) -> str:
         """Why this peer must leave after its round, or "" if it may stay."""
         return self._departure.why
+
+    @property
+    def cap(self) -> float:
+        """The bytes per second that this peer may send to other islands, or 0 for any."""
+        return self._limit.bytes_per_s
 
     @property
     def redials(self) -> bool:
@@ -235,7 +247,13 @@ class PeerMachine:
                 self._receive(message)
             case EngineStarted(endpoints=endpoints):
                 self._endpoints = endpoints
+                self._limit_rate()
                 self._send(Listening(endpoints=endpoints))
+            case LinkUp(peer=peer) if peer == HOST_RELAY:
+                self._detours.host_up()
+                self._links.redial_through(peer)
+            case LinkDown(peer=peer) if peer == HOST_RELAY:
+                self._detours.host_down(event, self._now_s)
             case LinkUp(peer=peer):
                 self._is_divided |= peer in self.island_peers and peer in self.linked
                 self._links.up(peer)
@@ -360,6 +378,7 @@ class PeerMachine:
             elif self.connected and self._now_s - self._last_sent_s >= self._heartbeat_s:
                 self._send(Heartbeat())
         self._measure()
+        self._detours.tick(self._now_s)
         self._links.tick(self._now_s)
         if self._departure.must_exit(self._now_s):
             self._end(self._departure.farewell())
@@ -385,7 +404,11 @@ class PeerMachine:
             case IslandPeers(peers=peers):
                 # Never forget an island peer: a leaver's last frames may still be in flight.
                 self.island_peers |= {info.id: info for info in peers if info.id != self.peer}
+                self._limit_rate()
                 self._sync_peers()
+            case MaxRate():
+                self._max_rate = message
+                self._limit_rate()
             case Fence():
                 self._on_fence(message)
             case Install():
@@ -543,6 +566,13 @@ class PeerMachine:
 
     # --- the engine -------------------------------------------------------------------------------
 
+    def _limit_rate(self) -> None:
+        rate = self._max_rate.bytes_per_s / self._register.shards
+        limit = LimitRate(bytes_per_s=rate, exempt=frozenset(self.island_peers if rate else ()))
+        if limit != self._limit and self._endpoints:
+            self._limit = limit
+            self._act(limit)
+
     def _sync_peers(self) -> None:
         """Updates the engine's set of peers from the coordinator's lists.
 
@@ -553,6 +583,6 @@ class PeerMachine:
         kept = set(self.view.ids).union(*(m.view.ids for m in self._pending.values()))
         for peer in self._links.forget_all_but(kept.union(listed)):
             self._link_probes.forget(peer)
-        self._detours.plan(self._relayed, self.peers, self._secret)
+        self._detours.plan(self._relayed, self.peers, self._secret, self.coordinator)
         for info in listed.values():
             self._links.meet(info, self.order)

@@ -230,6 +230,8 @@ class Dial:
     island: str
     endpoints: tuple[Endpoint, ...]
     detour: Detour | None = None
+    certificate: str = ""
+    """The URI that the peer must show, if it belongs to no island."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,6 +241,14 @@ class Carry:
     one: PeerId
     other: PeerId
     ticket: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LimitRate:
+    """Send no more than this to all peers together, except to `exempt`. 0 lifts the cap."""
+
+    bytes_per_s: float
+    exempt: frozenset[PeerId] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -302,6 +312,7 @@ PeerAction = (
     | Expect
     | Dial
     | Carry
+    | LimitRate
     | Drop
     | FenceEngine
     | InstallEngine

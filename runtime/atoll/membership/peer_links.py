@@ -21,7 +21,7 @@ from atoll.membership.messages import (
     Suspect,
     Unreached,
 )
-from atoll.membership.peer_events import Dial, Drop, Expect, LinkDown, PeerAction
+from atoll.membership.peer_events import Detour, Dial, Drop, Expect, LinkDown, PeerAction
 
 REDIAL_FIRST_S = 0.1
 REDIAL_MAX_S = 5.0
@@ -47,6 +47,7 @@ class _DialState:
     next_dial_s: float | None = None
     is_fallback: bool = False
     relay: PeerId = b""  # the relay of the last attempt
+    route: tuple[PeerInfo, Detour] | None = None
 
 
 class PeerLinks:
@@ -101,7 +102,7 @@ class PeerLinks:
                 dial = self._dials[peer] = _DialState()
                 if peer not in self.linked:
                     self._dial(info, dial)
-            elif peer not in self.linked and dial.relay != self._relay_to(peer):
+            elif peer not in self.linked and dial.route != self._detours.to(peer):
                 dial.tries = 0  # the route has changed
                 self._dial(info, dial)
         elif info.order > order:
@@ -121,6 +122,15 @@ class PeerLinks:
         for peer, dial in self._dials.items():
             if dial.next_dial_s is not None and now_s >= dial.next_dial_s:
                 self._dial(self._known[peer], dial)
+
+    def redial_through(self, relay: PeerId) -> None:
+        """Ends the pauses between the dials through a relay that has just become reachable."""
+        for peer, dial in self._dials.items():
+            if dial.relay == relay and not dial.is_fallback and peer not in self.linked:
+                is_dialling = dial.next_dial_s is None and dial.tries < REDIALS
+                dial.tries = 0
+                if not is_dialling:
+                    self._dial(self._known[peer], dial)
 
     @property
     def redials(self) -> bool:
@@ -151,7 +161,7 @@ class PeerLinks:
         dial.next_dial_s = None
         if dial.tries >= REDIALS:
             return
-        route = self._detours.to(info.id)
+        route = dial.route = self._detours.to(info.id)
         dial.relay = b"" if route is None else route[0].id
         if dial.is_fallback and route is not None:
             return  # the younger one asks the relay

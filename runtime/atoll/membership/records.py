@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from atoll.membership.events import Departed, IslandDeparture
 from atoll.membership.messages import (
+    HOST_RELAY,
     ChangeKind,
     Departure,
     Fenced,
     PeerId,
     PeerInfo,
+    RelayAddress,
     Relayed,
     Report,
     View,
@@ -22,6 +24,9 @@ KEPT_DEPARTED_ISLANDS = 64
 """Number of departed islands that the status lists."""
 RELINK_TIMEOUT_S = 3.0
 """Time that two members get to link through a new relay after theirs is gone."""
+HOST_RELINK_TIMEOUT_S = 15.0
+"""The same through the coordinator's host, with which both must link first. After an outage each of
+these dials may wait seconds for TCP's next attempt."""
 BROKEN_PATH_TTL_S = 120.0
 """How long a broken path between two islands is remembered. It exceeds the longest pause before a
 launcher restarts an island."""
@@ -167,6 +172,13 @@ class Relays:
         self.orphans: set[tuple[PeerId, PeerId]] = set()  # pairs that need a new relay
         # Pairs of island names that a broken path split, with the time at which to forget them.
         self.broken_paths: dict[frozenset[str], float] = {}
+        # The hosts that such a pair advertised, if it could never link directly.
+        self.undialled: dict[frozenset[str], frozenset[str]] = {}
+        self.infos: dict[tuple[PeerId, PeerId], tuple[PeerInfo, PeerInfo]] = {}  # of relayed pairs
+        self.inside: set[tuple[PeerId, PeerId]] = set()  # of one island, with a failed dial
+        self.address: RelayAddress | None = None  # of the relay on the coordinator's host
+        # When the coordinator last heard neither peer of a pair that its host relays.
+        self.unheard_s: dict[tuple[PeerId, PeerId], float] = {}
 
     @property
     def all(self) -> tuple[Relayed, ...]:
@@ -185,16 +197,33 @@ class Relays:
     def among(self, shard_group: Iterable[PeerInfo]) -> tuple[Relayed, ...]:
         """Returns the relayed pairs within one shard group."""
         group_ids = {info.id for info in shard_group} if self.by_pair else set()
-        return tuple(entry for entry in self.all if entry.one in group_ids)
+        return tuple(
+            replace(entry, address=self.address) if entry.relay == HOST_RELAY else entry
+            for entry in self.all
+            if entry.one in group_ids and (entry.relay != HOST_RELAY or self.address)
+        )
 
     def left(self, pair: tuple[PeerId, PeerId]) -> bool:
         """Returns whether the pair's relay is gone or leaving."""
         return pair in self.orphans
 
-    def is_relinking(self, pair: tuple[PeerId, PeerId], now_s: float) -> bool:
-        """Returns whether a pair, in either order, still has time to link through its relay."""
-        named = [p for p in (pair, pair[::-1]) if p in self.by_pair and p in self.named_s]
-        return any(now_s < self.named_s[p] + RELINK_TIMEOUT_S for p in named)
+    def is_relinking(self, pair: tuple[PeerId, PeerId], severed_s: float, now_s: float) -> bool:
+        """Returns whether a pair, in either order, still has time to link through its relay.
+
+        The time also counts from the loss of the link, which may be the first sign of a lost relay.
+        """
+        pair = pair if pair in self.by_pair else pair[::-1]
+        if pair not in self.by_pair:
+            return False
+        since_s = max(self.named_s.get(pair, severed_s), self.unheard_s.get(pair, severed_s))
+        is_host = self.by_pair[pair] == HOST_RELAY
+        timeout_s = HOST_RELINK_TIMEOUT_S if is_host else RELINK_TIMEOUT_S
+        return now_s < max(since_s, severed_s) + timeout_s
+
+    def were_both_unheard(self, pair: tuple[PeerId, PeerId], now_s: float) -> bool:
+        """Returns whether the coordinator's host may have cut this pair's link itself just now."""
+        times = [self.unheard_s[p] for p in (pair, pair[::-1]) if p in self.unheard_s]
+        return any(now_s < at_s + HOST_RELINK_TIMEOUT_S for at_s in times)
 
     def remember_broken_path(self, one: str, other: str, now_s: float) -> None:
         """Records that one of two member islands was expelled because their path broke."""
@@ -204,6 +233,8 @@ class Relays:
         self.failed_dialers.pop(pair, None)
         self.by_pair.pop(pair, None)
         self.named_s.pop(pair, None)
+        self.unheard_s.pop(pair, None)
+        self.infos.pop(pair, None)
         self.orphans.discard(pair)
         self.failures = {key: n for key, n in self.failures.items() if key[0] != pair}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from atoll.membership.absences import REMOVED
+from atoll.membership.max_rates import send_max_rate
 from atoll.membership.messages import (
     PROTOCOL_VERSION,
     Departure,
@@ -79,6 +80,7 @@ def register(state: State, stream: int, message: Register) -> None:
         _resend_view_change(state, peer)
         if state.job.orders.orders:
             state.send(peer, state.job.orders)
+        send_max_rate(state, peer)
         if peer.draining:
             state.send(peer, DrainNotice(message=peer.draining))
 

@@ -2,14 +2,18 @@
 
 When both peers of a pair report a failed dial, the coordinator picks a third peer that is linked
 with both and announces it to the shard group. If that relay leaves or fails, it picks another.
+Its own host relays where no peer can.
 """
 
 from __future__ import annotations
 
+from atoll.membership.events import Unlinked
 from atoll.membership.losses import are_linked
-from atoll.membership.messages import PeerId, Unreached
+from atoll.membership.messages import HOST_RELAY, HOST_RELAY_NAME, PeerId, PeerInfo, Unreached
+from atoll.membership.outage import is_out_of_contact
 from atoll.membership.records import Peer
 from atoll.membership.state import State
+from atoll.trust.exposure import is_loopback
 
 MAX_PAIRS = 16
 """One peer relays at most this many pairs. Each takes up to 16 of an engine's 128 connections."""
@@ -24,14 +28,18 @@ Pair = tuple[PeerId, PeerId]
 def on_unreached(state: State, peer: Peer, message: Unreached) -> None:
     """Records that a peer has given up dialling another, directly or through their relay."""
     other = state.peers.get(message.peer)
-    if other is None or other is peer or other.info.shard != peer.info.shard:
+    if other is None or other is peer:
         return
     pair = _pair(peer, other)
     relays = state.relays
+    if other.info.shard != peer.info.shard:
+        relays.inside = {pair, *(one for one in relays.inside if set(one) <= state.peers.keys())}
+        return
     relays.failed_dialers.setdefault(pair, set()).add(peer.id)
     if message.relay and relays.by_pair.get(pair) == message.relay:
         relays.failures[pair, message.relay] = relays.failures.get((pair, message.relay), 0) + 1
-        if not are_linked(peer, other):
+        is_last_resort = message.relay == HOST_RELAY == _choose(state, pair)
+        if not are_linked(peer, other) and not is_last_resort:
             _unassign(state, pair)
 
 
@@ -41,10 +49,16 @@ def advance_relays(state: State) -> None:
     if relays.broken_paths:
         _relay_returning_islands(state)
     for pair in [pair for pair in relays.failed_dialers if not set(pair) <= state.peers.keys()]:
+        _remember_undialled(state, pair)
         relays.forget(pair)
         state.directory.changed = True
     for pair, relay in list(relays.by_pair.items()):
-        if relay not in state.peers:
+        one, other = (state.peers[peer] for peer in pair)
+        relays.infos[pair] = (one.info, other.info)  # A snapshot has only the ids.
+        if relay == HOST_RELAY and state.options.host_relays:
+            if is_out_of_contact(state, one) and is_out_of_contact(state, other):
+                relays.unheard_s[pair] = state.now_s
+        elif relay not in state.peers:
             _unassign(state, pair)
         elif not _is_staying(state.peers[relay]) and _choose(state, pair) not in (None, relay):
             _unassign(state, pair)  # traffic keeps flowing until the relay is gone
@@ -58,12 +72,37 @@ def advance_relays(state: State) -> None:
             _assign(state, pair, chosen)
 
 
+def unlinked(state: State) -> tuple[Unlinked, ...]:
+    """Returns the pairs of connected peers that have failed to link, the older peer first."""
+    found = []
+    for pair in (*state.relays.failed_dialers, *sorted(state.relays.inside)):
+        peers = [peer for peer in state.alive(pair) if _is_staying(peer)]
+        if len(peers) == 2 and not are_linked(*peers):
+            relay = state.relays.by_pair.get(pair, b"")
+            found.append(Unlinked(one=peers[0].info, other=peers[1].info, relay=relay))
+    return tuple(found)
+
+
+def _remember_undialled(state: State, pair: Pair) -> None:
+    """Lets the islands of a relayed pair find a relay at once when one of them returns."""
+    if (infos := state.relays.infos.get(pair)) is not None:
+        one, other = (info.island for info in infos)
+        state.relays.remember_broken_path(one, other, state.now_s)
+        state.relays.undialled[frozenset((one, other))] = _hosts_of(*infos)
+
+
+def _hosts_of(*infos: PeerInfo) -> frozenset[str]:
+    return frozenset(f"{info.island} {at.host}" for info in infos for at in info.endpoints)
+
+
 def _relay_returning_islands(state: State) -> None:
-    """Arranges a relay for an island that returns after it was expelled for a broken path."""
+    """Arranges a relay for an island that returns after it was expelled for a broken path, or
+    that had a relay and advertises the same hosts again."""
     relays = state.relays
     relays.broken_paths = {
         pair: expiry_s for pair, expiry_s in relays.broken_paths.items() if state.now_s < expiry_s
     }
+    relays.undialled = {k: v for k, v in relays.undialled.items() if k in relays.broken_paths}
     joiners = [
         peer
         for peer in state.peers.values()
@@ -72,9 +111,13 @@ def _relay_returning_islands(state: State) -> None:
         and state.now_s - peer.listening_s >= DIRECT_S
     ]
     for peer in joiners:
-        for other in state.shard_group(peer.info.shard):
+        shard = peer.info.shard
+        for other in (*state.shard_group(shard), *(j for j in joiners if j.info.shard == shard)):
             names = frozenset((peer.info.island, other.info.island))
-            if names in relays.broken_paths and not are_linked(peer, other):
+            if names not in relays.broken_paths or are_linked(peer, other):
+                continue
+            hosts = _hosts_of(peer.info, other.info)
+            if relays.undialled.get(names, hosts) == hosts:
                 relays.failed_dialers.setdefault(_pair(peer, other), set()).update(
                     (peer.id, other.id)
                 )
@@ -82,7 +125,8 @@ def _relay_returning_islands(state: State) -> None:
 
 def _choose(state: State, pair: Pair) -> PeerId | None:
     """Picks a relay that is linked directly with both. It prefers the fewest failures, then
-    members, then the least loaded, then the oldest."""
+    members, then the least loaded, then the oldest. The coordinator's host comes after the peers
+    that have failed no more often, unless these seem to be behind NAT themselves."""
     relays = state.relays
     one, other = (state.peers[peer] for peer in pair)
     load: dict[PeerId, int] = {}
@@ -105,8 +149,18 @@ def _choose(state: State, pair: Pair) -> PeerId | None:
         member = state.is_member(peer.id)
         return (failures, not member, load.get(peer.id, 0), peer.info.order)
 
-    best = min(filter(is_eligible, state.peers.values()), key=preference, default=None)
-    return None if best is None else best.id
+    eligible = [peer for peer in state.peers.values() if is_eligible(peer)]
+    if not state.options.host_relays:
+        return min(eligible, key=preference).id if eligible else None
+    host_failures = relays.failures.get((pair, HOST_RELAY), 0)
+    unreached = relays.unreached if eligible else frozenset()
+
+    def beats_host(peer: Peer) -> bool:
+        is_hidden = peer.id in unreached or all(is_loopback(at.host) for at in peer.info.endpoints)
+        return (preference(peer)[0], is_hidden) <= (host_failures, False)
+
+    best = min(filter(beats_host, eligible), key=preference, default=None)
+    return HOST_RELAY if best is None else best.id
 
 
 def _is_staying(peer: Peer) -> bool:
@@ -123,9 +177,11 @@ def _assign(state: State, pair: Pair, relay: PeerId) -> None:
     state.relays.by_pair[pair] = relay
     state.relays.named_s[pair] = state.now_s
     state.relays.orphans.discard(pair)
-    older, younger, via = (state.peers[peer].info for peer in (*pair, relay))
+    older, younger = (state.peers[peer].info for peer in pair)
+    state.relays.infos[pair] = (older, younger)
+    via = HOST_RELAY_NAME if relay == HOST_RELAY else state.peers[relay].info.island
     state.directory.changed = state.dirty = True
-    text = f"{younger.island} reaches {older.island} through {via.island}"
+    text = f"{younger.island} reaches {older.island} through {via}"
     state.publish("relayed", text, peer=younger)
 
 

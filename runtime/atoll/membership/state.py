@@ -93,6 +93,7 @@ class State:
         self.job.complete = snapshot.complete
         self.job.orders, self.job.regrouped = snapshot.orders, snapshot.regrouped
         self.job.barred = set(snapshot.barred)
+        self.job.max_rates = dict(snapshot.max_rates)
         self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
@@ -135,6 +136,7 @@ class State:
             orders=self.job.orders,
             regrouped=self.job.regrouped,
             barred=frozenset(self.job.barred),
+            max_rates=dict(self.job.max_rates),
         )
 
     # --- views ------------------------------------------------------------------------------------

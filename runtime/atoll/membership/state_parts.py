@@ -170,6 +170,8 @@ class JobPhase:
     awaited: frozenset[str] = frozenset()
     """The members that a rollback has ended. The next view needs as many."""
     orders: Orders = field(default_factory=Orders)
+    max_rates: dict[str, float] = field(default_factory=dict)
+    """The operators' caps by site. Owner: `max_rates`."""
     regrouped: Regrouped | None = None
     news: CourseNews | None = None
     """The newest that a member has sent, while the state of `news_epoch` lasts."""

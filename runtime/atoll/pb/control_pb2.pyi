@@ -370,14 +370,38 @@ class Welcome(_message.Message):
     def __init__(self, order: _Optional[int] = ..., secret: _Optional[bytes] = ..., heartbeat_s: _Optional[float] = ..., min_islands: _Optional[int] = ...) -> None: ...
 
 class Relayed(_message.Message):
-    __slots__ = ("one", "other", "relay")
+    __slots__ = ("one", "other", "relay", "address")
     ONE_FIELD_NUMBER: _ClassVar[int]
     OTHER_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     one: bytes
     other: bytes
     relay: bytes
-    def __init__(self, one: _Optional[bytes] = ..., other: _Optional[bytes] = ..., relay: _Optional[bytes] = ...) -> None: ...
+    address: RelayAddress
+    def __init__(self, one: _Optional[bytes] = ..., other: _Optional[bytes] = ..., relay: _Optional[bytes] = ..., address: _Optional[_Union[RelayAddress, _Mapping]] = ...) -> None: ...
+
+class RelayAddress(_message.Message):
+    __slots__ = ("host", "port", "certificate")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
+    host: str
+    port: int
+    certificate: str
+    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., certificate: _Optional[str] = ...) -> None: ...
+
+class HostRelay(_message.Message):
+    __slots__ = ("allowed", "port", "connections", "bytes")
+    ALLOWED_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    allowed: bool
+    port: int
+    connections: int
+    bytes: int
+    def __init__(self, allowed: bool = ..., port: _Optional[int] = ..., connections: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class Peers(_message.Message):
     __slots__ = ("peers", "holders", "relayed")
@@ -498,7 +522,7 @@ class NotLeader(_message.Message):
     def __init__(self, leader: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
 
 class CoordinatorMessage(_message.Message):
-    __slots__ = ("welcome", "peers", "fence", "install", "expelled", "refused", "stop", "measure", "heartbeat", "not_leader", "peers_change", "install_change", "drain", "island_peers", "orders", "also")
+    __slots__ = ("welcome", "peers", "fence", "install", "expelled", "refused", "stop", "measure", "heartbeat", "not_leader", "peers_change", "install_change", "drain", "island_peers", "max_rate", "orders", "also")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     FENCE_FIELD_NUMBER: _ClassVar[int]
@@ -513,6 +537,7 @@ class CoordinatorMessage(_message.Message):
     INSTALL_CHANGE_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     ISLAND_PEERS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RATE_FIELD_NUMBER: _ClassVar[int]
     ORDERS_FIELD_NUMBER: _ClassVar[int]
     ALSO_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
@@ -529,9 +554,10 @@ class CoordinatorMessage(_message.Message):
     install_change: InstallChange
     drain: DrainNotice
     island_peers: IslandPeers
+    max_rate: float
     orders: str
     also: _containers.RepeatedCompositeFieldContainer[CoordinatorMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., install: _Optional[_Union[Install, _Mapping]] = ..., expelled: _Optional[_Union[Expelled, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., stop: _Optional[_Union[StopNotice, _Mapping]] = ..., measure: _Optional[_Union[Measure, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeader, _Mapping]] = ..., peers_change: _Optional[_Union[PeersChange, _Mapping]] = ..., install_change: _Optional[_Union[InstallChange, _Mapping]] = ..., drain: _Optional[_Union[DrainNotice, _Mapping]] = ..., island_peers: _Optional[_Union[IslandPeers, _Mapping]] = ..., orders: _Optional[str] = ..., also: _Optional[_Iterable[_Union[CoordinatorMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., install: _Optional[_Union[Install, _Mapping]] = ..., expelled: _Optional[_Union[Expelled, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., stop: _Optional[_Union[StopNotice, _Mapping]] = ..., measure: _Optional[_Union[Measure, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeader, _Mapping]] = ..., peers_change: _Optional[_Union[PeersChange, _Mapping]] = ..., install_change: _Optional[_Union[InstallChange, _Mapping]] = ..., drain: _Optional[_Union[DrainNotice, _Mapping]] = ..., island_peers: _Optional[_Union[IslandPeers, _Mapping]] = ..., max_rate: _Optional[float] = ..., orders: _Optional[str] = ..., also: _Optional[_Iterable[_Union[CoordinatorMessage, _Mapping]]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()
@@ -607,7 +633,7 @@ class Verdict(_message.Message):
     def __init__(self, level: _Optional[str] = ..., headline: _Optional[str] = ..., advice: _Optional[str] = ..., stands_still: bool = ..., stage: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., until_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., wanted: _Optional[int] = ..., present: _Optional[int] = ..., progress: _Optional[str] = ..., hanging: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised", "last_event")
+    __slots__ = ("job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised", "host_relay", "last_event")
     JOB_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -627,6 +653,7 @@ class StatusReply(_message.Message):
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     SUPERVISED_FIELD_NUMBER: _ClassVar[int]
+    HOST_RELAY_FIELD_NUMBER: _ClassVar[int]
     LAST_EVENT_FIELD_NUMBER: _ClassVar[int]
     job: str
     epoch: int
@@ -647,8 +674,9 @@ class StatusReply(_message.Message):
     departed: _containers.RepeatedCompositeFieldContainer[Departed]
     verdict: Verdict
     supervised: _containers.RepeatedCompositeFieldContainer[SupervisedIsland]
+    host_relay: HostRelay
     last_event: int
-    def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., last_event: _Optional[int] = ...) -> None: ...
+    def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., host_relay: _Optional[_Union[HostRelay, _Mapping]] = ..., last_event: _Optional[int] = ...) -> None: ...
 
 class Departed(_message.Message):
     __slots__ = ("island", "reason", "message", "ago_s")
@@ -703,26 +731,37 @@ class StopReply(_message.Message):
     def __init__(self) -> None: ...
 
 class SteerRequest(_message.Message):
-    __slots__ = ("kind", "values", "author", "why", "anyway")
+    __slots__ = ("kind", "values", "author", "why", "anyway", "island")
     KIND_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     AUTHOR_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
     ANYWAY_FIELD_NUMBER: _ClassVar[int]
+    ISLAND_FIELD_NUMBER: _ClassVar[int]
     kind: str
     values: str
     author: str
     why: str
     anyway: bool
-    def __init__(self, kind: _Optional[str] = ..., values: _Optional[str] = ..., author: _Optional[str] = ..., why: _Optional[str] = ..., anyway: bool = ...) -> None: ...
+    island: str
+    def __init__(self, kind: _Optional[str] = ..., values: _Optional[str] = ..., author: _Optional[str] = ..., why: _Optional[str] = ..., anyway: bool = ..., island: _Optional[str] = ...) -> None: ...
 
 class SteerReply(_message.Message):
-    __slots__ = ("orders", "news")
+    __slots__ = ("orders", "news", "max_rates")
+    class MaxRatesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     ORDERS_FIELD_NUMBER: _ClassVar[int]
     NEWS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RATES_FIELD_NUMBER: _ClassVar[int]
     orders: str
     news: str
-    def __init__(self, orders: _Optional[str] = ..., news: _Optional[str] = ...) -> None: ...
+    max_rates: _containers.ScalarMap[str, float]
+    def __init__(self, orders: _Optional[str] = ..., news: _Optional[str] = ..., max_rates: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("island", "message")
@@ -902,15 +941,19 @@ class EchoReply(_message.Message):
     def __init__(self, payload: _Optional[bytes] = ..., unix_s: _Optional[float] = ..., software_version: _Optional[str] = ..., seen: _Optional[str] = ...) -> None: ...
 
 class DialBackRequest(_message.Message):
-    __slots__ = ("ports",)
+    __slots__ = ("ports", "relay")
     PORTS_FIELD_NUMBER: _ClassVar[int]
+    RELAY_FIELD_NUMBER: _ClassVar[int]
     ports: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ports: _Optional[_Iterable[int]] = ...) -> None: ...
+    relay: bool
+    def __init__(self, ports: _Optional[_Iterable[int]] = ..., relay: bool = ...) -> None: ...
 
 class DialBackReply(_message.Message):
-    __slots__ = ("problems", "seen")
+    __slots__ = ("problems", "seen", "relay")
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
+    RELAY_FIELD_NUMBER: _ClassVar[int]
     problems: _containers.RepeatedScalarFieldContainer[str]
     seen: str
-    def __init__(self, problems: _Optional[_Iterable[str]] = ..., seen: _Optional[str] = ...) -> None: ...
+    relay: RelayAddress
+    def __init__(self, problems: _Optional[_Iterable[str]] = ..., seen: _Optional[str] = ..., relay: _Optional[_Union[RelayAddress, _Mapping]] = ...) -> None: ...

@@ -5,6 +5,7 @@
     host                the interface between a session and a training method
     data_calls          `Session.batches`
     client, standalone  the control plane, with a coordinator and without one
+    link_ports          the port on which a peer listens
     small_island, siblings                          a process that serves several shard groups
     progress, reporting, metrics, engine_metrics    status reports and Prometheus metrics
     graceful_shutdown, exit_hook                    signal handling and exit codes

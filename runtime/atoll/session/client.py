@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
+import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
-from atoll.config import parse_hosts
+from atoll.config import advertised_hosts
 from atoll.machine import usable_cores
 from atoll.membership.steering import CourseNews
+from atoll.rates import parse_max_rate
 from atoll.session.exit_hook import install_exit_hook
+from atoll.session.link_ports import LinkPorts, ports_of_peer
 from atoll.trust.exposure import check_island
 
 if TYPE_CHECKING:
@@ -21,6 +26,10 @@ if TYPE_CHECKING:
     from atoll.control.membership import Membership
     from atoll.membership.messages import Departure, PeerId, Report
     from atoll.trust.identity import Identity
+
+PORT_WAIT_S = 2.0
+"""A fixed port may still belong to the engine that this one replaces, which closes within this
+time. It is less than the three heartbeats after which a peer counts as silent."""
 
 
 class Client(Protocol):
@@ -84,7 +93,13 @@ def default_link_threads(env: Mapping[str, str], processors: int | None = None) 
 
 
 def make_engine(
-    settings: SessionSettings, identity: Identity | None, *, peer: PeerId, secret: bytes
+    settings: SessionSettings,
+    identity: Identity | None,
+    *,
+    peer: PeerId,
+    secret: bytes,
+    ports: LinkPorts = LinkPorts(),  # noqa: B008 - not mutable
+    max_tunnels: int = 128,
 ) -> _core.Engine:
     """Creates the native engine and starts listening. Raises CannotJoin if it cannot listen.
 
@@ -97,6 +112,9 @@ def make_engine(
             peer=peer,
             secret=secret,
             bind_host=settings.bind_host,
+            bind_port=ports.listens,
+            advertised_port=ports.mapped,
+            max_tunnels=max_tunnels,
             connections=settings.connections or 0,
             heartbeat_s=settings.heartbeat_s,
             silence_s=settings.silence_s,
@@ -133,6 +151,26 @@ def _take_up(engine: _core.Engine, identity: Identity) -> None:
     )
 
 
+def _wait_for_port(host: str, port: int) -> None:
+    """Raises CannotJoin if a port stays in use. The engine reports any other problem."""
+    deadline_s = time.monotonic() + PORT_WAIT_S
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    while True:
+        try:
+            with socket.create_server((host.strip("[]"), port), family=family):
+                return
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                return
+        if time.monotonic() > deadline_s:
+            raise errors.CannotJoin(
+                f"cannot listen: port {port} on {host} is in use; end the program that has it "
+                f"(ss -ltnp 'sport = {port}'), or give each launcher of this machine its own "
+                "ports with --link-port (ATOLL_LINK_PORT)"
+            )
+        time.sleep(0.05)
+
+
 def trusted_identity(settings: SessionSettings) -> Identity | None:
     """Loads the TLS identity, if any, for a process that accepts links from other processes.
 
@@ -145,7 +183,7 @@ def trusted_identity(settings: SessionSettings) -> Identity | None:
         identity.checked(datetime.now(UTC))
     check_island(
         bind_host=settings.bind_host,
-        advertise_hosts=parse_hosts(settings.advertise_host),
+        advertise_hosts=advertised_hosts(settings.advertise_host),
         trusted=identity is not None,
         insecure=settings.insecure,
     )
@@ -176,9 +214,14 @@ def make_client(
 
     is_standalone = settings.coordinator is None
     identity = identity_of(settings) if is_standalone else trusted_identity(settings)
+    ports = LinkPorts()
+    if not is_standalone:
+        ports = ports_of_peer(settings, processes or settings.shards, os.environ)
 
     def engine_factory(peer: PeerId, secret: bytes) -> _core.Engine:
-        return make_engine(settings, identity, peer=peer, secret=secret)
+        if ports.listens:
+            _wait_for_port(settings.bind_host, ports.listens)
+        return make_engine(settings, identity, peer=peer, secret=secret, ports=ports)
 
     if settings.coordinator is None:
         from atoll.session.standalone import StandaloneClient
@@ -202,7 +245,9 @@ def make_client(
         shards=settings.shards,
         processes=processes,
         engine_factory=engine_factory,
-        advertise_hosts=parse_hosts(settings.advertise_host),
+        advertise_hosts=advertised_hosts(settings.advertise_host),
+        advertise_ports=[port for _, port in ports.advertised],
+        max_rate_bytes_per_s=parse_max_rate(settings.max_rate or "none"),
         connect_timeout_s=settings.connect_timeout_s,
         on_op_ended=on_op_ended,
         on_fence_over=on_fence_over,

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from atoll.membership.messages import HOST_RELAY
+
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
@@ -90,6 +92,7 @@ class EngineCollector:
         yield GaugeMetricFamily(
             "atoll_view_members", "Number of islands in the current view.", value=len(view.members)
         )
+        self._islands[HOST_RELAY] = "(coordinator)"
         for info in (*membership.peers, *view.members):
             self._islands.pop(info.id, None)
             self._islands[info.id] = info.island

@@ -52,6 +52,7 @@ from atoll.membership.peer_events import (
     FenceEngine,
     GatherInIsland,
     InstallEngine,
+    LimitRate,
     LinkDown,
     LinkUp,
     MessageReceived,
@@ -300,6 +301,8 @@ class Node:
             case Expect(peer=peer):
                 self.wanted.add(peer)
             case Probe() | GatherInIsland() | PeerExiled():  # Its programs never settle.
+                pass
+            case LimitRate():
                 pass
             case _:
                 assert_never(action)

@@ -30,6 +30,7 @@ from atoll.membership.peer_events import (
     FenceEngine,
     GatherInIsland,
     InstallEngine,
+    LimitRate,
     LinkDown,
     LinkUp,
     MessageReceived,
@@ -192,6 +193,8 @@ class Process:
                 self._command(lambda: self._dial(peer, relay))
             case Carry(one=one, other=other, ticket=ticket):
                 self._command(lambda: self._carry(frozenset((one, other)), bool(ticket)))
+            case LimitRate():
+                pass  # The simulated links have no rate.
             case Drop(peer=peer):
                 self._command(lambda: self._drop(peer))
             case FenceEngine(attempt=attempt, kind=kind):

@@ -39,6 +39,7 @@ def to_json(snapshot: Snapshot) -> str:
             "used_tokens": {token: list(use) for token, use in snapshot.used_tokens.items()},
             "regrouped": snapshot.regrouped
             and [snapshot.regrouped.round, *snapshot.regrouped.islands],
+            "max_rates": dict(snapshot.max_rates),
             "orders": snapshot.orders.to_json(),
             "revoked": dict(snapshot.revoked),
             "barred": sorted(snapshot.barred),
@@ -105,6 +106,7 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
         barred=frozenset(map(str, data.get("barred", ()))),
         regrouped=_decode_regrouped(*data["regrouped"]) if data.get("regrouped") else None,
+        max_rates={str(site): float(rate) for site, rate in data.get("max_rates", {}).items()},
         orders=Orders.from_json(data.get("orders", "[]")),
         relayed=tuple(_decode_relayed(*entry) for entry in data.get("relayed", ())),
     )

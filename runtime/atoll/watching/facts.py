@@ -85,6 +85,17 @@ class Incident:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UnlinkedPair:
+    """Two islands that have lacked a link from `since_s` to `seen_s`, between these `peers`."""
+
+    cause: str
+    remedy: str
+    peers: frozenset[bytes]
+    since_s: float
+    seen_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LossApart:
     """An island whose loss is far above the others'. It `learns` if that loss has been falling."""
 
@@ -140,6 +151,7 @@ class JobFacts:
     refused: Mapping[str, Incident] = field(default_factory=dict)
     """The islands whose recent contributions were not finite."""
     learning: LearningFacts = LearningFacts()
+    unlinked: Mapping[tuple[str, str], UnlinkedPair] = field(default_factory=dict)
 
     @property
     def members(self) -> list[IslandFacts]:

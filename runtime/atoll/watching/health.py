@@ -16,7 +16,7 @@ from typing import Any
 
 from atoll.membership.events import JobEvent, JobStatus, PeerStatus
 from atoll.membership.messages import Departure
-from atoll.watching import judge
+from atoll.watching import judge, link_rules
 from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.history import compute_and_wait_s
 from atoll.watching.learning import Learning
@@ -122,6 +122,7 @@ class Health:
                 if incident is not None
             },
             learning=self._learning.observe(status, unix_s),
+            unlinked=link_rules.track(facts.unlinked, status, unix_s),
             parity=self._incidents.get("parity"),
             state_lost=self._incidents.get("state_lost"),
             checkpoint=self._incidents.get("checkpoint"),

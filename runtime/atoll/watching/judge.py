@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from atoll.watching import island_rules, job_rules, learning_rules
+from atoll.watching import island_rules, job_rules, learning_rules, link_rules
 from atoll.watching.facts import JobFacts
 from atoll.watching.phrases import plural, short_span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage, Verdict
@@ -27,7 +27,7 @@ def run_rules(facts: JobFacts) -> list[Finding]:
     """Returns the findings of all rules. Once the job has ended, only a ruined model matters."""
     if facts.stage in (Stage.FINISHED, Stage.STOPPING):
         return [found for found in learning_rules.loss_rise(facts) if found.level is Level.ALARM]
-    rules = (*island_rules.RULES, *job_rules.RULES, *learning_rules.RULES)
+    rules = (*link_rules.RULES, *island_rules.RULES, *job_rules.RULES, *learning_rules.RULES)
     return [finding for rule in rules for finding in rule(facts)]
 
 
@@ -65,7 +65,7 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
         findings, key=lambda one: (-one.level.rank, not (expired and one.kind == "certificate"))
     )
     worst = next((finding for finding in ranked if finding.level.rank > Level.NOTE.rank), None)
-    stands_still = any(finding.kind in STALL_KINDS for finding in ranked)
+    stands_still = any(_is_stall(finding) for finding in ranked)
     until_s = 0.0 if stands_still or facts.is_paused else _estimated_end_s(facts)
     progress = _progress(facts, until_s)
     headline = _healthy_headline(facts, progress)
@@ -86,6 +86,11 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
         present=_count_present(facts),
         hanging={one.name: one.still_s or 0.0 for one in island_rules.hanging_members(facts)},
     )
+
+
+def _is_stall(finding: Finding) -> bool:
+    is_blocking_pair = finding.kind == "unlinked" and finding.level is Level.ALARM
+    return finding.kind in STALL_KINDS or is_blocking_pair
 
 
 def _count_wanted(facts: JobFacts) -> int:

@@ -191,11 +191,12 @@ def test_two_islands_behind_nat_train_through_a_relay(tmp_path):
         job.islands["a"].kill()  # c takes over as the relay
         job.trains("bcd")
         assert job.status()["relayed"] == [{"one": "b", "other": "d", "relay": "c"}]
-        job.may_end = {"d"}
-        job.islands["c"].kill()  # no relay is left
-        job.trains("b")
-        assert job.islands["d"].wait(TIMEOUT_S) != 0
-        assert "no link between it and b" in job.log("d")
+        job.islands["c"].kill()  # only the coordinator's host is left
+        job.trains("bd")
+        assert job.status()["relayed"] == [
+            {"one": "b", "other": "d", "relay": "the coordinator's host"}
+        ]
+        assert not re.search(r" [bd] left ", job.log("coordinator"))
 
 
 @pytest.mark.skipif(

@@ -259,6 +259,8 @@ def _settings_inside(settings: SessionSettings) -> SessionSettings:
         island=GATEWAY,
         bind_host="127.0.0.1",
         advertise_host="127.0.0.1",
+        link_port=0,
+        max_rate=None,
         tls_dir=None,
         tls_cert=None,
         tls_key=None,

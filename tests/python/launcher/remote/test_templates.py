@@ -108,6 +108,11 @@ def test_slurm(tmp_path):
     )
     assert shown.stdout.split(" ", 3)[:3] == ["/certs/node-2", "10.1.2.3", "45"]
     assert shown.stdout.endswith("--log-dir logs/9/2 train.py --name two words\n")
+    (tmp_path / "outside").write_text("a:41000\nb:41000\nc:42000\n")
+    for more, advertised in [({}, ""), ({"ADVERTISE": f"{tmp_path}/outside"}, "c:42000,10.1.2.3")]:
+        fixed = {**env, "ATOLL_LINK_PORT": "7100", **more}
+        said = subprocess.check_output(["bash", SLURM, *given], env=fixed, text=True)
+        assert said.split(" ")[1] == advertised
     for code, left, is_requeued in [
         ("143", "0:41", True),
         ("0", "0:41", False),
@@ -172,6 +177,7 @@ def test_skypilot():
     assert set(task) <= {"name", "resources", "workdir", "envs", "secrets", "setup", "run"}
     assert task["resources"]["use_spot"] is True
     assert TOKEN_VARIABLE in task["secrets"]
+    assert task["resources"]["ports"].startswith(task["envs"]["ATOLL_LINK_PORT"] + "-")
     for part in ("setup", "run"):
         subprocess.run(["bash", "-n"], input=task[part], text=True, check=True)
     assert "ATOLL_LEAVE_S=25" in task["run"]

@@ -21,7 +21,7 @@ from atoll.trust.signing import CLOCK_SKEW
 from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import assignments, read, with_checkpoint_settings
-from atoll_launcher.remote.up import removal_reason
+from atoll_launcher.remote.up import ports_to_open, removal_reason
 from atoll_launcher.trust.certs import issue_island, make_authority
 from launched import Launcher, atoll, processes_with, stored_in, until
 from ports import free_port
@@ -97,6 +97,28 @@ def test_commands_are_functions_of_the_file(tmp_path):
     assert coordinator.words[-1].endswith(" --metrics-port 0")
     assert up_commands.ssh_try(request.hosts["reef"]) == "ssh -p 2222 reef true"
     assert up_commands.islands_of("palm", request.hosts["palm"]) == ("palm-0", "palm-1")
+
+
+def test_ports_and_caps_reach_the_commands(tmp_path):
+    text = FILE.replace("islands = 2", 'islands = 2\nlink_port = 7100\nmax_rate = "12MB/s"')
+    text = text.replace('"192.0.2.7"', '"[2001:db8::7]:41000"')
+    text = text.replace("[hosts.palm]", 'address = "c:42000"\nrelay_port = 7500\n[hosts.palm]')
+    request = read(write_job(tmp_path, text))
+    palm, reef = (up_commands.launcher(request, name, "", "") for name in ("palm", "reef"))
+    assert "--join c:42000 " in palm.words[-1]
+    assert " --link-port 7100 --max-rate 12MB/s " in palm.words[-1]
+    assert (reef.env["ATOLL_ADVERTISE_HOST"], reef.env["ATOLL_BIND_HOST"]) == (
+        "[2001:db8::7]:41000",
+        "::",
+    )
+    coordinator = up_commands.coordinator(request, "state", "certs").words[-1]
+    assert "--listen 0.0.0.0:7000 --advertise c:42000 " in coordinator
+    assert coordinator.endswith(" --relay-port 7500")
+    assert ports_to_open(request) == [
+        "coordinator: open TCP port 7000, and 7500 if islands cannot dial each other",
+        "palm: open TCP ports 7100-7101 of this machine; the others dial palm.example:7100-7101",
+        "reef: open TCP port 41000 of this machine; the others dial [2001:db8::7]:41000",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,37 @@
+"""The operators' caps on what islands send. A cap concerns one island's line and not the shared
+state, so it takes effect at once, and not at the end of a round."""
+
+from __future__ import annotations
+
+from atoll.membership.events import MaxRateOrdered
+from atoll.membership.messages import MaxRate
+from atoll.membership.records import Peer
+from atoll.membership.state import State
+from atoll.rates import format_max_rate
+from atoll.trust.names import may_speak_for
+
+
+def order(state: State, event: MaxRateOrdered) -> None:
+    """Stores a cap in place of those that it covers, and has the links measured again."""
+    rates = state.job.max_rates
+    for covered in [name for name in rates if event.site in _sites_of(name)]:
+        del rates[covered]
+    rates[event.site] = event.bytes_per_s
+    state.dirty = state.measuring.asked = True
+    for peer in state.peers.values():
+        send_max_rate(state, peer)
+    cap = f"max_rate={format_max_rate(event.bytes_per_s)}"
+    state.publish("steered", f"set {cap} for {event.site or 'every island'}, by {event.author}")
+
+
+def send_max_rate(state: State, peer: Peer) -> None:
+    """Sends a peer its island's cap, if an operator has set one."""
+    rates = state.job.max_rates
+    site = next((site for site in _sites_of(peer.info.island) if site in rates), None)
+    if site is not None:
+        state.send(peer, MaxRate(bytes_per_s=rates[site]))
+
+
+def _sites_of(island: str) -> tuple[str, ...]:
+    """Returns the names that include an island, the narrowest first."""
+    return (*may_speak_for(island), "")

@@ -1,0 +1,74 @@
+"""Decides on which port a peer listens, and under which addresses the others know it. Pure.
+
+The peers of a machine take consecutive ports from the first one. Its islands take turns, so a port
+does not depend on how many peers another island has: two islands of two processes take N, N + 2 and
+N + 1, N + 3. A mapped port moves by as much as the port behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from atoll.config import SessionSettings, parse_advertised
+from atoll.errors import ConfigError
+from atoll.session.siblings import groups_of
+
+LAST_PORT = 65535
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkPorts:
+    """`listens` is 0 for any port. An advertised host without a port has the one that it gets."""
+
+    listens: int = 0
+    advertised: tuple[tuple[str, int | None], ...] = ()
+
+    @property
+    def mapped(self) -> int:
+        """The first advertised port, or 0."""
+        return (self.advertised[0][1] or 0) if self.advertised else 0
+
+
+def first_port(settings: SessionSettings) -> int:
+    """Returns the machine's first port, or 0 for any. An advertised port is its default."""
+    advertised = (port for _, port in parse_advertised(settings.advertise_host) if port)
+    return settings.link_port or next(advertised, 0)
+
+
+def ports_at(settings: SessionSettings, offset: int) -> LinkPorts:
+    """Returns the ports of the machine's peer number `offset`. Raises ConfigError."""
+    first = first_port(settings)
+    advertised = parse_advertised(settings.advertise_host)
+    highest = max(first, *(port or 0 for _, port in advertised))
+    if highest + offset > LAST_PORT:
+        raise ConfigError(
+            f"port {highest} leaves no room for {offset + 1} consecutive ports; give --link-port "
+            "and --advertise lower ones"
+        )
+    return LinkPorts(
+        listens=first and first + offset,
+        advertised=tuple((host, port and port + offset) for host, port in advertised),
+    )
+
+
+def ports_of_peer(settings: SessionSettings, processes: int, env: Mapping[str, str]) -> LinkPorts:
+    """Returns the ports of the peer `settings.shard` of an island of `processes` processes.
+
+    Without LOCAL_RANK the whole island is taken to be on one machine. Raises ConfigError.
+    """
+    groups = settings.shards
+    process = next(p for p in range(processes) if settings.shard in groups_of(p, processes, groups))
+    local = env.get("LOCAL_RANK", "")
+    local_rank = int(local) if local.isdecimal() else process
+    first_here = max(0, process - local_rank)
+    # Where each process is an island of its own, only its local rank tells it from the others.
+    apart = local_rank - (process - first_here)
+    peer = apart + settings.shard - groups_of(first_here, processes, groups)[0]
+    return ports_at(settings, peer * settings.link_slots + settings.link_slot)
+
+
+def peers_on_machine(*, node: int, nodes: int, processes: int, groups: int) -> int:
+    """Returns how many peers an island has on one of its machines, each with `processes`."""
+    total = nodes * processes
+    return len(groups_of(node, nodes, max(groups, total)))
