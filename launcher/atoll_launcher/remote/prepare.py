@@ -49,7 +49,9 @@ def load_or_create_authority(request: UpRequest) -> JobAuthority:
     if authority.job != name:
         raise LauncherError(f"{folder} is the authority of job '{authority.job}'; move it away")
     if authority.certificate.not_valid_after_utc <= datetime.now(UTC):
-        raise LauncherError(f"the authority in {folder} has expired; move the folder away")
+        raise LauncherError(
+            f"the authority in {folder} has expired; extend it: atoll certs extend --dir {folder}"
+        )
     return JobAuthority(
         folder=folder.resolve(),
         remote_folder=f".atoll/up-{safe_name}/certs",

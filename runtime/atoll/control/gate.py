@@ -209,7 +209,9 @@ class Gate:
         try:
             purpose = writer.get_extra_info("ssl_object").selected_alpn_protocol()
             if purpose == ALPN_AUTHORITY:
-                writer.write(self._identity.newest().authorities)
+                # A token that was made before the authority was extended names the former one.
+                bundles = (self._identity.newest().authorities, self._identity.authorities)
+                writer.write(b"\n".join(dict.fromkeys(bundles)))
                 await _flush(writer)
                 return
             if purpose == ALPN_WHY:

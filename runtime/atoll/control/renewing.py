@@ -146,7 +146,7 @@ async def keep_renewed(identity: Identity | None, sign: Signer) -> None:
         warning = _warning(current, time.time()) if problem else ""
         if warning and warning != said:
             logger.warning(
-                "%s and was not renewed: %s; replacing the files at %s is enough, with no restart",
+                "%s and was not renewed: %s; replacing %s and its key is enough, with no restart",
                 *(warning, problem, files.cert),
             )
         said = warning

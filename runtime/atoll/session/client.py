@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 import time
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 PORT_WAIT_S = 2.0
 """A fixed port may still belong to the engine that this one replaces, which closes within this
 time. It is less than the three heartbeats after which a peer counts as silent."""
+
+logger = logging.getLogger(__name__)
 
 
 class Client(Protocol):
@@ -144,11 +147,16 @@ def follow_renewals(engine: _core.Engine, identity: Identity | None) -> None:
 
 
 def _take_up(engine: _core.Engine, identity: Identity) -> None:
-    engine.replace_tls(
-        certificate=identity.certificate.decode(errors="replace"),
-        key=identity.key.decode(errors="replace"),
-        authorities=identity.authorities.decode(errors="replace"),
-    )
+    from atoll import _core
+
+    try:
+        engine.replace_tls(
+            certificate=identity.certificate.decode(errors="replace"),
+            key=identity.key.decode(errors="replace"),
+            authorities=identity.authorities.decode(errors="replace"),
+        )
+    except _core.CoreError as error:
+        logger.warning("links go on with the former certificate: %s", error)
 
 
 def _wait_for_port(host: str, port: int) -> None:

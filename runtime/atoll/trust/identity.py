@@ -9,6 +9,7 @@ change when the certificate is renewed or replaced.
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from cryptography import x509
 
     from atoll.trust.identity_files import IdentityFiles
+
+logger = logging.getLogger(__name__)
+
 CERT_FILE, KEY_FILE, CA_FILE = "cert.pem", "key.pem", "ca.pem"
 """The files in an identity's folder."""
 
@@ -148,7 +152,10 @@ class NewestContext:
         """Returns the context for a new connection."""
         identity, context = self._made
         if (newest := identity.newest()) != identity:
-            context = self._make(newest)
+            try:
+                context = self._make(newest)
+            except ConfigError as error:
+                logger.warning("the former certificate stays in use: %s", error)
             self._made = (newest, context)
         return context
 

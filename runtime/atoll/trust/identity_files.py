@@ -15,6 +15,7 @@ Thread: any.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import json
@@ -33,6 +34,7 @@ from typing import Any, TypeVar
 
 from atoll.errors import ConfigError
 from atoll.trust.identity import Identity
+from atoll.trust.renewal import with_extended
 
 logger = logging.getLogger(__name__)
 
@@ -152,8 +154,10 @@ class IdentityFiles:
                 text = (folder / f"{digest}.json").read_bytes()
                 if _is_private(folder) and (spare := _decode(text, found)).ends_s > found.ends_s:
                     found = spare
-        if found.certificate != certificate and authorities not in found.authorities:
-            found = replace(found, authorities=found.authorities + b"\n" + authorities)
+        if found.authorities != authorities:  # The file says whom to trust, a renewal how long.
+            with contextlib.suppress(ValueError):
+                authorities = with_extended(authorities, found.authorities)
+            found = replace(found, authorities=authorities)
         return digest, found
 
     def _read_texts(self) -> tuple[bytes, bytes, bytes, bytes]:
@@ -175,6 +179,8 @@ class IdentityFiles:
     def _write(self, renewed: Identity) -> None:
         key, cert, ca = self._key.resolve(), self.cert.resolve(), self._ca.resolve()
         current = self._newest
+        if not os.access(cert.parent, os.W_OK):  # The key must not change without it.
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
         if ca.read_bytes() != renewed.authorities:
             replace_file(ca, renewed.authorities, like=ca)
         if key == cert:

@@ -35,10 +35,12 @@ def life_s(certificate: x509.Certificate) -> float:
 
 def is_due(identity: Identity, now_s: float) -> bool:
     """Returns whether the holder should ask for a successor."""
-    left_s = identity.ends_s - now_s
-    if identity.ends_s >= identity.authority_ends_s and left_s > LAST_DAYS_S:
+    ends_s, authority_ends_s = identity.ends_s, identity.authority_ends_s
+    if ends_s >= authority_ends_s and authority_ends_s - now_s > LAST_DAYS_S:
         return False
-    return left_s <= (1 - DUE_AFTER) * life_s(identity.parsed)
+    if ends_s > authority_ends_s:  # An extended authority has signed it, and comes with a renewal.
+        return True
+    return ends_s - now_s <= (1 - DUE_AFTER) * life_s(identity.parsed)
 
 
 def is_overdue(certificate: x509.Certificate, now_s: float) -> bool:

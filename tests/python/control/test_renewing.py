@@ -4,6 +4,7 @@ import asyncio
 import ssl
 import time
 import urllib.request
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,6 +12,7 @@ from harness import TIMEOUT_S, Coordinator, barrier, client, close
 
 from atoll.config import session_settings
 from atoll.control import renewing
+from atoll.control.certificates import JobCertificates
 from atoll.coordinator import trust_options
 from atoll.session.client import make_engine
 from atoll.trust import renewal
@@ -19,8 +21,9 @@ from atoll.trust.identity import Identity, load_into
 from atoll.trust.names import Holder, Role
 from atoll.trust.signing import RequestRefused
 from atoll.watching import web
-from atoll_launcher.trust.certs import extend_authority, make_authority, save_identity
-from atoll_launcher.trust.enroll import revoke
+from atoll_launcher.islands.node_links import FirstNode, NodePlan, OtherNode
+from atoll_launcher.trust.certs import extend_authority, make_authority, make_token, save_identity
+from atoll_launcher.trust.enroll import enroll, revoke
 from atoll_launcher.watch.observer import Observer, fetch_status
 
 LIFE_S = 6
@@ -125,6 +128,40 @@ def test_a_launcher_reconnects_with_its_newest_certificate(certs):
     asyncio.run(follow())
 
 
+def test_a_standby_without_the_authority_renews_at_the_leader(certs, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("standby")
+    save_identity(folder, first := issue(certs, "coordinator", 3600, age_s=1000))
+    standby = JobCertificates(Identity.in_folder(folder), None, folder=None, is_revoked=bool)
+
+    async def stand_by(leader):
+        renewing = asyncio.create_task(standby.keep_renewed(lambda: leader))
+        await asyncio.to_thread(until, lambda: Identity.in_folder(folder).ends_s > first.ends_s)
+        renewing.cancel()
+
+    with coordinator(certs) as running:
+        asyncio.run(stand_by(f"127.0.0.1:{running.port}"))
+
+
+def test_the_machines_of_an_island_link_with_replaced_files(certs):
+    expired = issue(certs, "palm", 60, age_s=120)
+    plan = NodePlan(
+        island="palm", nodes=2, node=0, processes=1, address="127.0.0.1", port=0, identity=expired
+    )
+
+    async def link():
+        first = FirstNode(plan, lambda message: None)
+        await first.open()
+        port = first._server.sockets[0].getsockname()[1]
+        other = OtherNode(replace(plan, node=1, port=port), lambda message: None)
+        await other.open()
+        issue(certs, "palm", 3600)
+        await asyncio.to_thread(until, lambda: first.connections)
+        await other.close("the test is over")
+        await first.close("the test is over")
+
+    asyncio.run(link())
+
+
 def test_a_revocation_voids_renewals_even_from_a_clock_that_was_ahead(certs):
     palm = issue(certs, "palm", 3600, age_s=1000)
     key, request = new_request("palm")
@@ -161,10 +198,12 @@ def test_an_extended_authority_reaches_the_islands(tmp_path):
         (warning,) = until(lambda: warnings(running))
         assert "the job's authority ends in" in warning
         assert "atoll certs extend" in warning
+        token = make_token(tmp_path, f"127.0.0.1:{running.port}", "fig", "15m")
         extend_authority(tmp_path, days=30)
         until(lambda: Identity.in_folder(tmp_path / "palm").ends_s > palm.ends_s)
         assert Identity.in_folder(tmp_path / "palm").authorities == Authority.load(tmp_path).pem
         until(lambda: not warnings(running))
+        assert enroll(token, island="", folder=tmp_path / "fig")[0].holder.name == "fig"
         close([member])
 
 

@@ -72,7 +72,9 @@ def test_a_successor_ends_with_the_authority_until_that_is_extended():
 
     extended = Authority.create(job="reef", days=200, now=NOW, key=AUTHORITY.key)
     other = Authority.create(job="reef", days=300, now=NOW)
-    assert successor(last, 95 * DAY_S, extended).ends_s > last.ends_s
+    longer = successor(last, 95 * DAY_S, extended)
+    assert longer.ends_s > last.ends_s
+    assert renewal.is_due(longer, NOW.timestamp() + 95 * DAY_S)  # until it trusts the extension
     bundle = renewal.with_extended(other.pem + AUTHORITY.pem, extended.pem)
     assert x509.load_pem_x509_certificates(bundle) == [other.certificate, extended.certificate]
     assert renewal.with_extended(AUTHORITY.pem, other.pem) == AUTHORITY.pem
@@ -145,6 +147,10 @@ def test_renewals_of_a_read_only_folder_reach_other_processes_until_it_is_replac
     (folder.parent / "spare").chmod(0o777)
     assert Identity.in_folder(folder) == first
     (folder.parent / "spare").chmod(0o700)
+
+    bundle = Authority.create(job="reef", days=1, now=NOW).pem + AUTHORITY.pem
+    (folder / "ca.pem").write_bytes(bundle)
+    assert first.files.look() == replace(renewed, authorities=bundle)
 
     save_identity(folder, by_hand := issued(3600), replace=True)
     assert first.files.look() == by_hand
