@@ -72,6 +72,7 @@ EXAMPLES = (
     "revoke palm",
     "stop --why 'wrong learning rate'",
     "chaos --mtbf 60s --duration 10m",
+    "chaos --faults outage,coordinator --hold 40s",
     "plan --params 7B --layers 32 --step-s 2 --islands 4 --link 1gbit,80ms",
     "plan --mtbf 6h --restart 3min --speeds 1,1,0.6,1",
     "plan --params 7B --layers 32 --steps 400k --prices offers.csv --by monday",

@@ -1,4 +1,4 @@
-"""`atoll chaos` repeatedly kills, freezes and cuts off islands of the user's own job."""
+"""`atoll chaos` repeatedly kills, freezes and cuts off parts of the user's own job."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from atoll.config import parse_address
 from atoll.pb import control_pb2 as pb
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.faults import cut_off
-from atoll_launcher.faults.own_processes import LocalPeer, find_local_peers
-from atoll_launcher.faults.plan import Fault, Step, steps, victim
-from atoll_launcher.watch.observer import fetch_status
+from atoll_launcher.faults.own_processes import LocalPeer, find_listener, find_local_peers
+from atoll_launcher.faults.plan import USUAL, Fault, Step, steps, victim
+from atoll_launcher.watch.observer import find_leader
 
 if TYPE_CHECKING:
     from atoll.trust.identity import Identity
@@ -30,7 +31,8 @@ class ChaosRequest:
     """The options of `atoll chaos`.
 
     No fault is injected while the job has `spare` members or fewer. `here` allows a job that also
-    has remote islands. If `faults` is None, every kind that works on this machine is used.
+    has remote islands. If `faults` is None, the usual kinds that work on this machine are used.
+    `hold` is the shortest and the longest duration of a fault.
     """
 
     address: str
@@ -41,6 +43,7 @@ class ChaosRequest:
     here: bool
     faults: tuple[Fault, ...] | None
     as_json: bool
+    hold: tuple[float, float] | None = None
 
 
 def run_chaos(request: ChaosRequest, identity: Identity | None) -> int:
@@ -48,8 +51,8 @@ def run_chaos(request: ChaosRequest, identity: Identity | None) -> int:
 
     Raises LauncherError, in particular if the job's islands are not this user's local processes.
     """
-    faults = request.faults or tuple(Fault)
-    obstacle = cut_off.unsupported_reason() if Fault.CUT in faults else ""
+    faults = request.faults or USUAL
+    obstacle = cut_off.unsupported_reason() if any(one.drops_packets for one in faults) else ""
     if obstacle and request.faults:
         raise LauncherError(
             f"islands cannot be cut off here: {obstacle}; or leave cuts out: --faults kill,freeze"
@@ -72,19 +75,25 @@ class _Chaos:
         self._start_s = time.monotonic()
         self._active_faults: dict[int, asyncio.Task[None]] = {}
         self._killed: set[int] = set()
+        self._status = pb.StatusReply()
+        self._coordinator: int | None = None  # its pid, if it is ours and is to be cut off
 
     async def run(self) -> int:
         request = self._request
         own, _ = await self._own_members()  # Fail early if the job is not ours.
-        if not own and request.here:
+        if Fault.COORDINATOR in self._faults and self._coordinator is None:
+            raise LauncherError(
+                f"the coordinator at {request.address} is not a process of yours on this machine; "
+                "run chaos --faults coordinator where it runs, as the user who started it"
+            )
+        if not own and request.here and Fault.COORDINATOR not in self._faults:
             raise LauncherError(
                 "no member of the job is a process of yours on this machine; run chaos --here "
                 "where one runs, as the user who started it"
             )
         kinds = ",".join(self._faults)
-        targets = (
-            f"; upon {', '.join(process.label for process in own)}, here" if request.here else ""
-        )
+        labels = [one.label for one in own] + ["the coordinator"] * bool(self._coordinator)
+        targets = f"; upon {', '.join(labels)}, here" if request.here else ""
         print(
             f"chaos in the job at {request.address}: seed {request.seed}, a fault every "
             f"{request.mtbf_s:g} s on average ({kinds}){targets}; Ctrl-C ends it and undoes "
@@ -96,7 +105,7 @@ class _Chaos:
         assert task is not None
         loop.add_signal_handler(signal.SIGTERM, task.cancel)
         try:
-            for step in steps(request.seed, request.mtbf_s, self._faults):
+            for step in steps(request.seed, request.mtbf_s, self._faults, request.hold):
                 if request.duration_s is not None and step.at_s > request.duration_s:
                     await self._sleep_until(request.duration_s)
                     break
@@ -119,9 +128,13 @@ class _Chaos:
 
         Raises LauncherError.
         """
-        status = await fetch_status(self._request.address, self._identity)
+        if self._coordinator not in self._active_faults:  # Otherwise it cannot answer.
+            leader, self._status = await find_leader(self._request.address, self._identity)
+            if Fault.COORDINATOR in self._faults:
+                self._coordinator = find_listener(*parse_address(leader))
+        status = self._status
         mine, others = find_local_peers([p for p in status.peers if p.info.endpoints])
-        if others and not self._request.here:
+        if others and not self._request.here and self._faults != (Fault.COORDINATOR,):
             raise LauncherError(
                 f"{', '.join(others[:5])} {'is' if len(others) == 1 else 'are'} not among your "
                 "processes on this machine; run chaos where all islands run, as the user who "
@@ -143,9 +156,14 @@ class _Chaos:
                 raise
             self._report(step, "", "the job is over, or its coordinator does not answer")
             return False
-        chosen = victim(
-            step, [process for process in members if process.pid not in self._active_faults]
-        )
+        if step.fault is Fault.COORDINATOR:
+            self._cut_coordinator(step)
+            return True
+        free = [process for process in members if process.pid not in self._active_faults]
+        if step.fault is Fault.OUTAGE:
+            struck = {process.island for process in members if process not in free}
+            free = [process for process in free if process.island not in struck]
+        chosen = victim(step, free)
         if chosen is None or count <= self._request.spare:
             reason = f"{count} members" + (", none to strike here" if chosen is None else "")
             self._report(step, "", f"nobody: {reason}, --spare {self._request.spare}")
@@ -155,27 +173,41 @@ class _Chaos:
                 os.kill(chosen.pid, signal.SIGKILL)
                 self._killed.add(chosen.pid)
                 self._report(step, chosen.label, f"killed process {chosen.pid}")
+            elif step.fault is Fault.OUTAGE:
+                self._hold(step, chosen.island, [p.pid for p in free if p.island == chosen.island])
             else:
-                self._active_faults[chosen.pid] = asyncio.create_task(
-                    self._hold_fault(step, chosen)
-                )
+                self._hold(step, chosen.label, [chosen.pid])
         return True
 
-    async def _hold_fault(self, step: Step, target: LocalPeer) -> None:
-        """Freezes or cuts off `target` for the step's duration."""
-        holding = _frozen(target.pid) if step.fault is Fault.FREEZE else self._cut(step, target)
-        verb = "froze" if step.fault is Fault.FREEZE else "cut off"
+    def _cut_coordinator(self, step: Step) -> None:
+        if self._coordinator is None:
+            self._report(step, "", "nobody: the leading coordinator is on another machine")
+        elif self._coordinator in self._active_faults:
+            self._report(step, "", "nobody: the coordinator's line is still down")
+        else:
+            self._hold(step, "coordinator", [self._coordinator])
+
+    def _hold(self, step: Step, label: str, pids: Sequence[int]) -> None:
+        task = asyncio.create_task(self._hold_fault(step, label, pids))
+        self._active_faults |= dict.fromkeys(pids, task)
+
+    async def _hold_fault(self, step: Step, label: str, pids: Sequence[int]) -> None:
+        """Freezes or cuts off processes for the step's duration."""
+        holding = _frozen(pids[0]) if step.fault is Fault.FREEZE else self._cut(step, label, pids)
+        what = f"{'froze' if step.fault is Fault.FREEZE else 'cut off'} process {pids[0]}"
         try:
-            self._report(step, target.label, f"{verb} process {target.pid} for {step.hold_s:g} s")
+            what = "its line is down" if step.fault.is_outage else what
+            self._report(step, label, f"{what} for {step.hold_s:g} s")
             with contextlib.suppress(ProcessLookupError):
                 async with holding:
                     await asyncio.sleep(step.hold_s)
         finally:
-            self._active_faults.pop(target.pid, None)
+            for pid in pids:
+                self._active_faults.pop(pid, None)
 
     @contextlib.asynccontextmanager
-    async def _cut(self, step: Step, target: LocalPeer) -> AsyncIterator[None]:
-        cut = cut_off.Cut(target.pid)
+    async def _cut(self, step: Step, label: str, pids: Sequence[int]) -> AsyncIterator[None]:
+        cut = cut_off.Cut(*pids)
         refresher = asyncio.create_task(_refresh_forever(cut))
         try:
             yield
@@ -185,12 +217,14 @@ class _Chaos:
             count = cut.sockets
             cut.restore()
             if isinstance(outcome, LauncherError):
-                self._report(step, target.label, f"the cut has failed: {outcome}")
-            elif count < 2:
+                self._report(step, label, f"the cut has failed: {outcome}")
+            elif count < 2 and step.fault is not Fault.COORDINATOR:
                 note = (
                     "it had no TCP link to another island; start the job with ATOLL_SHARED_MEMORY=0"
                 )
-                self._report(step, target.label, note)
+                self._report(step, label, note)
+            elif step.fault.is_outage:
+                self._report(step, label, "its line is back")
 
     def _report(self, step: Step, island: str, text: str) -> None:
         now_s = time.monotonic() - self._start_s
@@ -234,9 +268,13 @@ async def _frozen(pid: int) -> AsyncIterator[None]:
 
 
 def planned_steps(
-    seed: int, mtbf_s: float, faults: Sequence[Fault], duration_s: float
+    seed: int,
+    mtbf_s: float,
+    faults: Sequence[Fault],
+    duration_s: float,
+    hold: tuple[float, float] | None = None,
 ) -> list[Step]:
     """Returns the faults within `duration_s`, for --dry-run."""
     return list(
-        itertools.takewhile(lambda step: step.at_s <= duration_s, steps(seed, mtbf_s, faults))
+        itertools.takewhile(lambda step: step.at_s <= duration_s, steps(seed, mtbf_s, faults, hold))
     )

@@ -1,6 +1,6 @@
-"""Cuts one of the user's processes off from the network, without its cooperation.
+"""Cuts the user's processes off from the network, without their cooperation.
 
-Each of its TCP sockets is duplicated with pidfd_getfd, which needs ptrace permission, and given a
+Each of their TCP sockets is duplicated with pidfd_getfd, which needs ptrace permission, and given a
 filter that drops all incoming packets (SO_ATTACH_FILTER). Acknowledgements are dropped too, so the
 process stops sending after one window. Its peers see silence, as on a broken line, and no
 connection is reset. New sockets are found within POLL_S, so a handshake may slip through. When the
@@ -18,6 +18,7 @@ import errno
 import os
 import socket
 import struct
+from collections.abc import Iterator
 
 from atoll.system_calls import pidfd_open
 from atoll_launcher.exit_codes import LauncherError
@@ -69,26 +70,54 @@ def _duplicate(pidfd: int, descriptor: int) -> int:
 
 
 class Cut:
-    """Cuts one process off. Call `refresh` immediately and every POLL_S, then `restore`."""
+    """Cuts processes off together. Call `refresh` immediately and every POLL_S, then `restore`.
 
-    def __init__(self, pid: int) -> None:
-        """Raises ProcessLookupError if the process does not exist."""
-        self._pid = pid
-        self._pidfd = pidfd_open(pid)
-        self._sockets_by_inode: dict[int, socket.socket] = {}
+    Connections among them stay as they are, like those inside a site whose line is down.
+    """
+
+    def __init__(self, *pids: int) -> None:
+        """Raises ProcessLookupError if a process does not exist."""
+        with contextlib.ExitStack() as stack:
+            self._pidfds: dict[int, int] = {}
+            for pid in pids:
+                self._pidfds[pid] = pidfd_open(pid)
+                stack.callback(os.close, self._pidfds[pid])
+            self._close = stack.pop_all().close
+        self._seen: set[int] = set()  # inodes
+        self._cut: list[socket.socket] = []
         self._drop = _drop_instruction()
 
     @property
     def sockets(self) -> int:
         """The number of sockets that are cut."""
-        return len(self._sockets_by_inode)
+        return len(self._cut)
 
     def refresh(self) -> None:
         """Attaches the filter to any new sockets. Raises LauncherError if the kernel forbids it."""
-        for descriptor, inode in sockets_of(self._pid).items():
-            if inode in self._sockets_by_inode:
+        new = {copy: _ends(copy) for pid in self._pidfds for copy in self._new_sockets(pid)}
+        inside = {ends[::-1] for ends in new.values() if ends}
+        for copy, ends in new.items():
+            if ends in inside and len(self._pidfds) > 1:
+                copy.close()
                 continue
-            fd = _duplicate(self._pidfd, descriptor)
+            with contextlib.suppress(OSError):
+                copy.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _program(self._drop))
+            self._cut.append(copy)
+
+    def restore(self) -> None:
+        """Removes the filters, so that packets arrive again."""
+        for sock in self._cut:
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
+            sock.close()
+        self._cut.clear()
+        self._close()
+
+    def _new_sockets(self, pid: int) -> Iterator[socket.socket]:
+        for descriptor, inode in sockets_of(pid).items():
+            if inode in self._seen:
+                continue
+            fd = _duplicate(self._pidfds[pid], descriptor)
             if fd == -errno.EPERM:
                 raise LauncherError(
                     "the kernel denies access to the island's sockets (see sysctl "
@@ -96,19 +125,22 @@ class Cut:
                 )
             if fd < 0:
                 continue  # The process has closed it meanwhile.
-            copy = socket.socket(fileno=fd)
-            if copy.family not in (socket.AF_INET, socket.AF_INET6):
-                copy.close()
+            try:
+                copy = socket.socket(fileno=fd)
+            except OSError:  # Its descriptor is another file's by now.
+                os.close(fd)
                 continue
-            with contextlib.suppress(OSError):
-                copy.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _program(self._drop))
-            self._sockets_by_inode[inode] = copy
+            self._seen.add(os.fstat(fd).st_ino)
+            if copy.family in (socket.AF_INET, socket.AF_INET6):
+                yield copy
+            else:
+                copy.close()
 
-    def restore(self) -> None:
-        """Removes the filters, so that packets arrive again."""
-        for sock in self._sockets_by_inode.values():
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
-            sock.close()
-        self._sockets_by_inode.clear()
-        os.close(self._pidfd)
+
+def _ends(sock: socket.socket) -> tuple[tuple[str, int], ...]:
+    """Returns the local and the remote address of a connected socket, or nothing."""
+    try:
+        ends = sock.getsockname(), sock.getpeername()
+    except OSError:
+        return ()
+    return tuple((end[0].removeprefix("::ffff:"), end[1]) for end in ends)

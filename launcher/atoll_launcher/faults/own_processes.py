@@ -51,6 +51,12 @@ def find_local_peers(peers: Sequence[pb.PeerStatus]) -> tuple[list[LocalPeer], l
     return processes, sorted(others)
 
 
+def find_listener(host: str, port: int) -> int | None:
+    """Returns the pid of this user's local process that listens at an address, if there is one."""
+    inode, uid = listening_sockets().get(port, (0, -1))
+    return _pids_by_inode({inode}).get(inode) if uid == os.getuid() and is_local(host) else None
+
+
 def is_local(host: str) -> bool:
     """Returns whether `host` is an address of this machine."""
     try:

@@ -16,6 +16,8 @@ from typing import TypeVar
 
 MIN_HOLD_S, MAX_HOLD_S = 1.0, 20.0
 """Range of durations of a freeze or cut: from unnoticed to well beyond `silence_s` (5 s)."""
+MIN_OUTAGE_S, MAX_OUTAGE_S = 2.0, 90.0
+"""The same for an outage of a line."""
 
 T = TypeVar("T")
 
@@ -26,6 +28,20 @@ class Fault(enum.StrEnum):
     KILL = "kill"  # SIGKILL
     FREEZE = "freeze"  # SIGSTOP, and SIGCONT later
     CUT = "cut"  # incoming packets are dropped for a while
+    OUTAGE = "outage"  # the same for all processes of an island, which still reach each other
+    COORDINATOR = "coordinator"  # the same for the coordinator
+
+    @property
+    def is_outage(self) -> bool:
+        return self in (Fault.OUTAGE, Fault.COORDINATOR)
+
+    @property
+    def drops_packets(self) -> bool:
+        return self is Fault.CUT or self.is_outage
+
+
+USUAL = (Fault.KILL, Fault.FREEZE, Fault.CUT)
+"""These kinds are drawn unless others are named."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,8 +55,13 @@ class Step:
     hold_s: float
 
 
-def steps(seed: int, mtbf_s: float, faults: Sequence[Fault]) -> Iterator[Step]:
-    """Yields faults endlessly. Every kind of fault draws the same count of random numbers."""
+def steps(
+    seed: int, mtbf_s: float, faults: Sequence[Fault], hold: tuple[float, float] | None = None
+) -> Iterator[Step]:
+    """Yields faults endlessly. Every kind of fault draws the same count of random numbers.
+
+    `hold` replaces the shortest and the longest duration of all kinds.
+    """
     rng = random.Random(seed)
     at_s = 0.0
     number = 0
@@ -49,14 +70,15 @@ def steps(seed: int, mtbf_s: float, faults: Sequence[Fault]) -> Iterator[Step]:
         at_s += rng.expovariate(1 / mtbf_s)
         fault = faults[int(rng.random() * len(faults))]
         pick = rng.random()
-        spread = math.log(MAX_HOLD_S / MIN_HOLD_S)
-        hold_s = MIN_HOLD_S * math.exp(rng.random() * spread)
+        usual = (MIN_OUTAGE_S, MAX_OUTAGE_S) if fault.is_outage else (MIN_HOLD_S, MAX_HOLD_S)
+        least_s, most_s = hold or usual
+        hold_s = least_s * math.exp(rng.random() * math.log(most_s / least_s))
         yield Step(
             number=number,
             at_s=at_s,
             fault=fault,
             pick=pick,
-            hold_s=0.0 if fault is Fault.KILL else round(hold_s, 1),
+            hold_s=0.0 if fault is Fault.KILL else max(0.1, round(hold_s, 1)),
         )
 
 

@@ -84,7 +84,17 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
     "--mtbf", default="60s", show_default=True, metavar="TIME", help="Mean time between faults."
 )
 @click.option("--duration", metavar="TIME", help="How long to run.  [default: until the job ends]")
-@click.option("--faults", metavar="LIST", help="Any of kill,freeze,cut.  [default: all]")
+@click.option(
+    "--faults",
+    metavar="LIST",
+    help="Any of kill,freeze,cut (of a process), outage (of an island's line) and coordinator (of "
+    "its line).  [default: kill,freeze,cut]",
+)
+@click.option(
+    "--hold",
+    metavar="TIME[-TIME]",
+    help="How long a fault lasts.  [default: 1s-20s; a line is down for 2s-90s]",
+)
 @click.option(
     "--spare",
     type=click.IntRange(0),
@@ -103,26 +113,28 @@ def chaos(
     mtbf: str,
     duration: str | None,
     faults: str | None,
+    hold: str | None,
     spare: int,
     here: bool,
     dry_run: bool,
     as_json: bool,
     tls: Path | None,
 ) -> int:
-    """Kill, freeze and cut off islands of your own job at random."""
+    """Kill, freeze and cut off islands of your own job at random, or cut off its coordinator."""
     from atoll_launcher.faults.chaos import ChaosRequest, planned_steps, run_chaos
-    from atoll_launcher.faults.plan import Fault
+    from atoll_launcher.faults.plan import USUAL, Fault
 
     try:
         kinds = None if faults is None else tuple(Fault(name.strip()) for name in faults.split(","))
     except ValueError as error:
-        raise click.UsageError(f"--faults: {error}; there are kill, freeze, cut") from None
+        raise click.UsageError(f"--faults: {error}; there are {', '.join(Fault)}") from None
     chosen = secrets.randbelow(10_000) if seed is None else seed
     mtbf_s = _parse_seconds("--mtbf", mtbf)
     duration_s = None if duration is None else _parse_seconds("--duration", duration)
+    span = None if hold is None else _parse_range("--hold", hold)
     if dry_run:
         print(f"seed {chosen}")
-        for step in planned_steps(chosen, mtbf_s, kinds or tuple(Fault), duration_s or 3600.0):
+        for step in planned_steps(chosen, mtbf_s, kinds or USUAL, duration_s or 3600.0, span):
             held = f" for {step.hold_s:g} s" if step.hold_s else ""
             print(f"{step.at_s:8.1f} s  #{step.number:<3} {step.fault}{held}, at {step.pick:.0%}")
         return exit_codes.OK
@@ -137,9 +149,16 @@ def chaos(
             here=here,
             faults=kinds,
             as_json=as_json,
+            hold=span,
         ),
         credentials,
     )
+
+
+def _parse_range(option: str, text: str) -> tuple[float, float]:
+    """Parses `30s` or `2s-90s`."""
+    ends = [_parse_seconds(option, part.strip()) for part in text.split("-", 1)]
+    return min(ends), max(ends)
 
 
 def _parse_seconds(option: str, text: str) -> float:

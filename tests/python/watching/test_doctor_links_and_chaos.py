@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import os
 import re
+import select
+import socket
 import subprocess
 import sys
 import time
@@ -19,6 +23,7 @@ from atoll_launcher.faults.cut_off import POLL_S, Cut, unsupported_reason
 from atoll_launcher.faults.plan import MAX_HOLD_S, Fault, steps
 from atoll_launcher.main import main
 from atoll_launcher.trust.certs import issue_island, make_authority
+from atoll_launcher.watch.observer import fetch_status
 from ports import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -202,11 +207,70 @@ def test_chaos_kills_until_one_is_left(job):
         assert job.islands[name].wait(30) == -9
 
 
+@pytest.mark.skipif(bool(unsupported_reason()), reason=f"NOT TESTED: {unsupported_reason()}")
+def test_chaos_takes_down_the_coordinators_line_and_an_islands_and_heals_them(tmp_path):
+    def answers(port):
+        with socket.socket() as caller:
+            caller.settimeout(0.5)
+            return caller.connect_ex(("127.0.0.1", port)) == 0
+
+    job = RunningJob(tmp_path)
+    try:
+        for name in "ab":
+            job.join(name, light=True)
+        until(lambda: members(job) == {"a", "b"}, "both")
+        peers = asyncio.run(fetch_status(job.address)).peers
+        ports = {peer.info.island: peer.info.endpoints[0].port for peer in peers}
+        ports["coordinator"] = job.port
+        for kind in ("coordinator", "outage"):
+            chaos = Chaos(job, "--faults", kind, "--mtbf", "0.2s", "--hold", "2s")
+            assert chaos.read() == "its line is down for 2 s"
+            port = ports[chaos.reports[0]["island"]]
+            assert (port == job.port) == (kind == "coordinator")
+            until(lambda port=port: not answers(port), "its port to fall silent")
+            while chaos.read() != "its line is back":
+                pass
+            chaos.end()
+            assert answers(port)
+    finally:
+        job.close()
+
+
+@pytest.mark.skipif(bool(unsupported_reason()), reason=f"NOT TESTED: {unsupported_reason()}")
+def test_processes_that_are_cut_off_together_still_reach_each_other():
+    passes_on = "import os\nwhile True: os.write(1, os.read(0, 9))"
+
+    def connection():
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            return socket.create_connection(server.getsockname()), server.accept()[0]
+
+    (left, right), (outside, inside) = connection(), connection()
+    pipe, command = subprocess.PIPE, [sys.executable, "-c", passes_on]
+    with left, right, outside, inside, contextlib.ExitStack() as stack:
+        first, second, third = site = [
+            stack.enter_context(subprocess.Popen(command, stdin=one, stdout=other, bufsize=0))
+            for one, other in ((pipe, left), (right, pipe), (inside, pipe))
+        ]
+        for process in site:
+            stack.callback(process.kill)
+        cut = Cut(*(process.pid for process in site))
+        cut.refresh()
+        outside.sendall(b"o")
+        first.stdin.write(b"i")
+        assert second.stdout.read(1) == b"i"
+        assert not select.select([third.stdout], [], [], 0.5)[0]
+        cut.restore()
+        assert third.stdout.read(1) == b"o"
+
+
 def test_chaos_refuses_another_users_job(job, capsys, monkeypatch):
     until(lambda: members(job), "members")
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     assert main(["chaos", job.address, "--faults", "kill", "--mtbf", "1s"]) == 2
     assert "not among your processes" in capsys.readouterr().err
+    if not unsupported_reason():
+        assert main(["chaos", job.address, "--faults", "coordinator"]) == 2
+        assert "is not a process of yours" in capsys.readouterr().err
 
 
 def test_chaos_here_targets_only_local_islands(tmp_path, capsys):

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import itertools
 import os
+import re
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,7 +18,7 @@ from atoll_launcher.faults.own_processes import find_local_peers
 from atoll_launcher.faults.plan import MAX_HOLD_S, MIN_HOLD_S, Fault, Step, steps, victim
 from atoll_launcher.main import main
 
-ALL = tuple(Fault)
+ALL = (Fault.KILL, Fault.FREEZE, Fault.CUT)
 
 
 def first(count: int, seed: int, **options: Any) -> list[Step]:
@@ -68,8 +69,27 @@ def test_a_dry_run_lists_the_faults_of_a_seed(capsys):
 
 
 @pytest.mark.parametrize(
+    ("hold", "least_s", "most_s"), [("", 2, 90), ("40s", 40, 40), ("1m - 5m", 60, 300)]
+)
+def test_outages_last_for_a_drawn_or_a_given_time(hold, least_s, most_s, capsys):
+    words = ["chaos", "--seed", "5", "--dry-run", "--faults", "outage,coordinator"]
+    assert main([*words, "--duration", "10h", *(["--hold", hold] if hold else [])]) == 0
+    drawn = re.findall(r"(outage|coordinator) for ([\d.]+) s", capsys.readouterr().out)
+    seconds = sorted(float(held) for _, held in drawn)
+    assert {kind for kind, _ in drawn} == {"outage", "coordinator"}
+    assert least_s <= seconds[0] <= 1.1 * least_s
+    assert 0.9 * most_s <= seconds[-1] <= most_s
+
+
+@pytest.mark.parametrize(
     "arguments",
-    [["--mtbf", "soon"], ["--mtbf", "0s"], ["--faults", "burn"], ["--spare", "-1"]],
+    [
+        ["--mtbf", "soon"],
+        ["--mtbf", "0s"],
+        ["--faults", "burn"],
+        ["--spare", "-1"],
+        ["--hold", "2s-"],
+    ],
 )
 def test_invalid_options_are_usage_errors(arguments, capsys):
     assert main(["chaos", "127.0.0.1:1", *arguments]) == 2
@@ -89,5 +109,5 @@ def test_a_cut_that_the_kernel_forbids_is_reported(monkeypatch, capsys):
     monkeypatch.setattr(cut_off, "_duplicate", lambda pidfd, descriptor: -errno.EPERM)
     step = Step(number=1, at_s=0.0, fault=Fault.CUT, pick=0.0, hold_s=0.01)
     run = chaos._Chaos(Mock(as_json=False), None, ALL)
-    asyncio.run(run._hold_fault(step, Mock(pid=os.getpid(), label="palm")))
+    asyncio.run(run._hold_fault(step, "palm", [os.getpid()]))
     assert "ptrace_scope" in capsys.readouterr().out
