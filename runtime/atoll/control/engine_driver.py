@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from atoll.control import link_report
 from atoll.control.engine_events import from_engine
+from atoll.membership.link_probes import credible
 from atoll.membership.messages import HOST_RELAY, Endpoint, LinkFigures, PeerId
 from atoll.membership.peer_events import (
     Carry,
@@ -82,7 +83,9 @@ class EngineDriver:
         self._fenced_s: float | None = None
         self._on_event = on_event
         self._on_op_ended = on_op_ended
-        self._probes: dict[int, PeerId] = {}  # by op
+        self._probes: dict[
+            int, tuple[PeerId, float, int]
+        ] = {}  # by op: its start, the link's bytes
         self._gather: int | None = None  # its op
         self._logged_topology = b""  # the topology that was logged last
         self._followers: dict[int, Callable[[Begun], None]] = {}  # by channel
@@ -143,15 +146,22 @@ class EngineDriver:
 
     def _finish_probe(self, op: int) -> None:
         """Reports a probe's result. `do` has recorded its op before the completion is handled."""
-        peer = self._probes.pop(op)
+        peer, began_s, before_bytes = self._probes.pop(op)
         outcome = self._engine.wait(op, 0)
         self._engine.release(op)
         figures = None
         if outcome is not None and outcome.code == "ok":
-            figures = LinkFigures(
-                rate_bytes_per_s=outcome.bytes_per_s, rtt_s=outcome.round_trip_ns / 1e9
+            figures = credible(
+                LinkFigures(
+                    rate_bytes_per_s=outcome.bytes_per_s, rtt_s=outcome.round_trip_ns / 1e9
+                ),
+                sent_bytes=self._sent_bytes(peer) - before_bytes,
+                seconds=time.monotonic() - began_s,
             )
         self._on_event(EngineProbed(peer=peer, figures=figures))
+
+    def _sent_bytes(self, peer: PeerId) -> int:
+        return sum(link.sent_bytes for link in self._engine.stats().links if link.peer == peer)
 
     def _finish_gather(self, op: int) -> None:
         outcome = self._engine.wait(op, _OUTCOME_TIMEOUT_NS)
@@ -214,8 +224,9 @@ class EngineDriver:
                     self._on_fence_over(kind.value, time.monotonic() - self._fenced_s)
                     self._fenced_s = None
             case Probe(peer=peer, burst_s=burst_s):
+                start = peer, time.monotonic(), self._sent_bytes(peer)
                 op = engine.probe(peer, duration_s=burst_s, timeout_s=_PROBE_TIMEOUT_S)
-                self._probes[op] = peer
+                self._probes[op] = start
             case GatherInIsland(tag=tag, value=value):
                 self._gather = engine.gather_in_island(0, tag, value, _NEVER_NS)
                 engine.watch(self._gather)

@@ -14,6 +14,24 @@ left out, and its link counts as typical."""
 _DOUBTFUL, _SIMILAR_RTT = 0.5, 4.0
 """A link below this part of the best rate is probed once more, because other traffic may have been
 in the way. Links whose round trip is shorter by the second factor are no yardstick."""
+_FEW_BYTES, _ABOVE_MEAN = 1 << 20, 1.5
+"""A probe of fewer bytes has filled its line almost from the start, so the line is at most this
+much faster than the probe's mean."""
+_IDLE_TRIPS = 6
+"""A probe sends no filler during five pings, and while it waits for the last answer."""
+
+
+def credible(probed: LinkFigures, *, sent_bytes: int, seconds: float) -> LinkFigures:
+    """Bounds a probe's rate by what its link has sent while it ran.
+
+    The rate is that of the burst's fastest half. On a slow line that half is a few frames, and they
+    all arrive at once if they have waited for a lost packet or for the reader.
+    """
+    busy_s = seconds - _IDLE_TRIPS * probed.rtt_s
+    if not 0 < sent_bytes < _FEW_BYTES or busy_s <= 0:
+        return probed
+    most = _ABOVE_MEAN * sent_bytes / busy_s
+    return replace(probed, rate_bytes_per_s=min(probed.rate_bytes_per_s, most))
 
 
 class LinkProbes:
