@@ -54,11 +54,14 @@ CASES = {
     "checkpoint": "the joiner's disk has a checkpoint that is some rounds old",
     "crash": "a member is killed, and starts again a round later",
     "pair": "the same in a job of two",
+    "slower1": "the line of a lone member is ten times as fast as the joiner's",
+    "slower3": "the same with three members",
 }
 ROWS = [*METHODS, "sparse:long", *(f"auto:{case}" for case in CASES)]
 HEADER = (
     "| method | case | round, s | bare transfer, s | trains after, s | goal, s | state fetched | "
-    "all bytes received | a member loses, s |\n|---|---|---|---|---|---|---|---|---|"
+    "all bytes received | a member loses, s | its longest pause, s |\n"
+    "|---|---|---|---|---|---|---|---|---|---|"
 )
 SEND = """
 import socket, sys
@@ -142,10 +145,12 @@ def measure(row: str, options: argparse.Namespace, folder: Path) -> str:
     state_bytes, round_s = METHODS[method][2] * options.parameters, options.round_s
     if case == "long":
         round_s = state_bytes * 8e-6 / options.mbit / 20
-    sites = {"holder": 4, "pair": 2}.get(case, 3)
-    is_crash = case in ("crash", "pair")
+    sleep_s = round_s / STEPS
+    sites = {"holder": 4, "pair": 2, "slower1": 2, "slower3": 4}.get(case, 3)
+    is_crash, is_slower = case in ("crash", "pair"), case.startswith("slower")
     with contextlib.ExitStack() as stack:
-        network = lines.Lines(mbit=(options.mbit,) * sites, sites=(0,) * sites)
+        members = (options.mbit * (10 if is_slower else 1),) * (sites - 1)
+        network = lines.Lines(mbit=(*members, options.mbit), sites=(0,) * sites)
         spaces = stack.enter_context(lines.spaces(network))
         job = Job(spaces, folder, [method, options.parameters, round_s], case)
         stack.callback(job.kill)
@@ -173,12 +178,19 @@ def measure(row: str, options: argparse.Namespace, folder: Path) -> str:
         trains_s, received = job.steps("joiner", began_s)[0][0], job.received_bytes() - before
         job.wait(lambda: job.rounds(trains_s + round_s / 2))  # This is its first contribution.
         end_s, end = job.rounds(trains_s + round_s / 2)[0]
+        if is_slower:  # Rounds adapt to the new line, so the goal counts the first one with it.
+            job.wait(lambda: len(job.rounds(trains_s + round_s / 2)) > 4)
+            ends_s = [at_s for at_s, _ in job.rounds(trains_s + round_s / 2)]
+            round_s = ends_s[1] - ends_s[0]
+        starts_s = [at_s for at_s, _ in job.steps("site0", began_s)]
     log = (folder / "joiner.log").read_text()
     fetched = sum(map(int, re.findall(r"revision [1-9]\d*: fetched (\d+) bytes", log)))
-    seconds = (round_s, bare_s, trains_s - began_s, 1.2 * bare_s + round_s)
+    seconds = (round_s, bare_s, trains_s - began_s, (1.3 if is_slower else 1.2) * bare_s + round_s)
     cells = [method, case, *(f"{one:.1f}" for one in seconds)]
     cells += [f"{one / state_bytes:.2f}" for one in (fetched, received)]
-    return f"| {' | '.join(cells)} | {end_s - last_s - (end - last) * step_s:.1f} |"
+    pause_s = max(b - a for a, b in pairwise(starts_s)) - sleep_s
+    cells += [f"{end_s - last_s - (end - last) * step_s:.1f}", f"{pause_s:.1f}"]
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:

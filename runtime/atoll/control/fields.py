@@ -220,6 +220,8 @@ def report(value: Any) -> m.Report:
         refused=value.refused,
         delta_norm=value.delta_norm,
         agreement=value.agreement,
+        exchange_s=value.exchange_s,
+        chosen_steps=value.chosen_steps,
         regrouping=text(value.regrouping, MAX_TEXT, "a reason"),
     )
 

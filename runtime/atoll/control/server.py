@@ -40,6 +40,7 @@ from atoll.errors import ConfigError
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import (
     Close,
+    MeasureRequested,
     Publish,
     Received,
     Send,
@@ -335,7 +336,10 @@ class CoordinatorServer:
         if self._term is not None:
             self._term.machine.note_expired(self._access.expired())
             status = self._term.machine.status(time.monotonic())
-            self._overview.board.links(*self._term.machine.figures())
+            version, self._overview.health.figures = self._term.machine.figures()
+            self._overview.board.links(version, self._overview.health.figures)
+            if self._overview.health.take_probe(time.time()):
+                self._term.post(MeasureRequested())
         self.relay.observe(self._term, status)
         self.metrics.observe_relay(self.relay.status())
         self.metrics.observe(status, len(self._streams), self._leader_loop.changes)

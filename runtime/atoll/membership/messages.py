@@ -271,6 +271,8 @@ class Report:
     delta_norm: float = float("nan")  # of the island's last Delta
     agreement: float = float("nan")  # the cosine between that Delta and the mean
     regrouping: str = ""  # whether it can restart with more shard groups, or else why not
+    exchange_s: float = 0.0  # how long the last round's exchange took, overlapped or not
+    chosen_steps: int = 0  # the steps of a round, if they are fitted to that time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

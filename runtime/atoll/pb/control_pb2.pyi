@@ -248,7 +248,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "regrouping", "agreement", "stored")
+    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "regrouping", "agreement", "stored", "exchange_s", "chosen_steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -272,6 +272,8 @@ class Report(_message.Message):
     REGROUPING_FIELD_NUMBER: _ClassVar[int]
     AGREEMENT_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGE_S_FIELD_NUMBER: _ClassVar[int]
+    CHOSEN_STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     loss: float
     tokens: int
@@ -295,7 +297,9 @@ class Report(_message.Message):
     regrouping: str
     agreement: float
     stored: str
-    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., regrouping: _Optional[str] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ...) -> None: ...
+    exchange_s: float
+    chosen_steps: int
+    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., regrouping: _Optional[str] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ..., exchange_s: _Optional[float] = ..., chosen_steps: _Optional[int] = ...) -> None: ...
 
 class LinkFigures(_message.Message):
     __slots__ = ("peer_id", "rate_bytes_per_s", "rtt_s")

@@ -123,6 +123,7 @@ class Rounds:
         self._exchange_stream = ExchangeStream(self.shared.device)
         self._background = Background() if schedule.overlaps else None
 
+        self._ops_s: deque[float] = deque(maxlen=self.fragments)  # how long the last ones took
         self.staged: Staged | None = None
         self.launched = 0
         """The index of the next op to launch."""
@@ -212,6 +213,7 @@ class Rounds:
         if stopwatch is not None:
             is_due = self.fragments > 1 or self.tally.steps_in_round >= self.due
             stopwatch.pause(may_wait=is_due or bool(self.in_flight))
+        self.shared.watch_joiners()
         with self._coming_back():
             self.session.comeback.check_in(steps)
             self.session.between_steps()
@@ -329,6 +331,7 @@ class Rounds:
         if final and not (is_corrupt or mid_step):
             self.schedule.merge.apply(shared, staged, exchanged)
         self.screen.absorb(staged, exchanged, launched=self.launched)
+        self._ops_s.append(exchanged.seconds)
         if self.pilot.stopwatch is not None:
             self.pilot.stopwatch.note(exchanged, self.screen.agreement)
         if not staged.late:
@@ -346,6 +349,8 @@ class Rounds:
                 digest=shared.digest if shared.is_identical else "",
                 contributed=self.exchange.has_contributed(staged),
                 sync_s=time.monotonic() - began_s,
+                exchange_s=sum(self._ops_s),
+                chosen_steps=self.sync_every if self._chooses_steps else 0,
                 healed=self.guard.take_healed(),
                 delta_norm=self.screen.norm,
                 agreement=self.screen.agreement,
@@ -406,6 +411,12 @@ class Rounds:
     def absorb_all(self) -> None:
         while self.in_flight:
             self.absorb()
+
+    @property
+    def _chooses_steps(self) -> bool:
+        """Whether a policy fits the length of the rounds to the exchanges."""
+        is_given = self.schedule.identity.get("sync_every") or self.pilot.wanted.get("sync_every")
+        return self.pilot.stopwatch is not None and not is_given
 
     def _empty_contribution(self, *, late: bool = False) -> Staged:
         fragment = fragment_of(self.launched, self.fragments)

@@ -133,7 +133,7 @@ class Exchanged:
         refused: The reason why this island's contribution was left out, or "".
         sound: This process's state still matches the digests that it published.
         seconds: The duration of the exchange and the outer step.
-        replay_s: The time that the result takes to reach a joiner that is catching up, or 0.
+        replay_s: The time in which this member alone sends a round's results to a joiner, or 0.
         norm: The norm of this island's Delta, if it had one.
         agreement: The cosine between that Delta and the mean.
     """

@@ -9,6 +9,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import contextlib
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -21,13 +22,14 @@ from atoll.rounds.attached_model import AttachedModel
 from atoll.rounds.island.division import Division
 from atoll.rounds.job_state import JobState
 from atoll.rounds.joining.draft import Draft, Replayable
+from atoll.rounds.joining.intake import Intake
 from atoll.rounds.joining.one_version import OneVersion
 from atoll.rounds.joining.sweep import Sweep
 from atoll.rounds.keeping.kept import KeptObjects, KeptSnapshot
 from atoll.rounds.keeping.kept_sync import KeptSync
 from atoll.rounds.layout import Layout
 from atoll.rounds.outer_state import OuterState, StateBuffer
-from atoll.rounds.past_steps import ASSUMED_BYTES_PER_S, PastSteps
+from atoll.rounds.past_steps import PastSteps
 from atoll.rounds.slabs.op import Residence
 from atoll.rounds.vectors.outer_device import device_for
 from atoll.rounds.vectors.pool import VectorPool
@@ -147,6 +149,7 @@ class SharedOuter(JobState):
         """Whether this joiner leaves it to its first exchange to bring theta up to date."""
         self._any_theta = AnyTheta()
         self._past: PastSteps | None = None
+        self._intake = Intake()
         self._sweep: Sweep | None = None
         self.read_checkpoint: ReadCheckpoint | None = None
         """Gives the first fetch a head start."""
@@ -233,10 +236,22 @@ class SharedOuter(JobState):
             return None
         return copied(result() if callable(result) else result)
 
+    def watch_joiners(self) -> None:
+        """Notes how much the joiners have fetched. Call it after every step."""
+        session, sent = self.session, {}
+        if self._past is not None and session.has_joiners:
+            links, members = session.engine.stats().links, session.view.ids
+            sent = {one.peer: one.sent_bytes for one in links if one.up and one.peer not in members}
+        self._intake.observe(sent, time.monotonic())
+
     @property
     def is_join_long(self) -> bool:
         """Whether a joiner needs several rounds for the state, and so depends on small means."""
-        return self._past is not None and self._past.is_join_long and self.session.has_joiners
+        if self._past is None or not self.session.has_joiners:
+            return False
+        # One exact mean would make it fetch again all that it has.
+        is_midway = 0 < self._intake.least_bytes < 2 * self.layout.numel
+        return is_midway or self._past.is_join_long
 
     @property
     def expects_return(self) -> bool:
@@ -244,9 +259,10 @@ class SharedOuter(JobState):
         return self._past is not None and self._past.expects_return
 
     def replay_s(self) -> float:
-        """Returns the time that a round's means take to reach such a joiner, or 0 without one."""
-        rate = self.session.line_bytes_per_s or ASSUMED_BYTES_PER_S
-        return self._exchange.bytes_per_round(2) / rate if self.is_join_long else 0.0
+        """Returns the time in which this member alone would send a round's means to the slowest
+        joiner, or 0 if none has been fetching for long enough to tell."""
+        rate = self._intake.bytes_per_s
+        return self._exchange.bytes_per_round(2) / rate if rate else 0.0
 
     def needing_line(self, *, is_tight: bool) -> contextlib.AbstractContextManager[None]:
         """Encloses an exchange. Joiners leave the line to one that all members wait for, and for

@@ -163,6 +163,8 @@ class MethodHost(Protocol):
         digest: str,
         contributed: bool,
         sync_s: float,
+        exchange_s: float = ...,
+        chosen_steps: int = ...,
         healed: str = ...,
         delta_norm: float = ...,
         agreement: float = ...,

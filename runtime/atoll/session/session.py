@@ -342,6 +342,8 @@ class Session(Connection):
         digest: str,
         contributed: bool,
         sync_s: float,
+        exchange_s: float = 0.0,
+        chosen_steps: int = 0,
         healed: str = "",
         delta_norm: float = math.nan,
         agreement: float = math.nan,
@@ -368,6 +370,8 @@ class Session(Connection):
             tokens=tokens,
             tokens_per_s=max(0, tokens - previous_tokens) / max(1e-9, round_s),
             sync_s=sync_s,
+            exchange_s=exchange_s,
+            chosen_steps=chosen_steps,
             round_s=round_s,
             sent_bytes=sum(stats.payload_bytes.values()) + stats.donated_bytes,
             received_bytes=self.progress.received(

@@ -116,6 +116,32 @@ class LearningFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Line:
+    """A member's line: its rate in the slower direction, its bytes of a round, and its shortest
+    round trip to another member."""
+
+    island: str
+    bytes_per_s: float
+    sent_bytes: float
+    rtt_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LineFacts:
+    """The members' measured lines, and their recent rounds."""
+
+    lines: tuple[Line, ...]
+    best_bytes_per_s: float
+    """The highest rate that the slowest line of these members has had."""
+    exchange_s: float
+    round_s: float
+    wait_s: float
+    """How long every member waits in a round."""
+    steps: int = 0
+    """The steps of a round, if they are fitted to the exchange."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobFacts:
     """The input of the rules."""
 
@@ -152,6 +178,7 @@ class JobFacts:
     """The islands whose recent contributions were not finite."""
     learning: LearningFacts = LearningFacts()
     unlinked: Mapping[tuple[str, str], UnlinkedPair] = field(default_factory=dict)
+    lines: LineFacts | None = None
 
     @property
     def members(self) -> list[IslandFacts]:

@@ -20,6 +20,7 @@ from atoll.watching import judge, link_rules
 from atoll.watching.facts import Incident, IslandFacts, JobFacts, LostIsland, SupervisedIsland
 from atoll.watching.history import compute_and_wait_s
 from atoll.watching.learning import Learning
+from atoll.watching.lines import Figures, Lines
 from atoll.watching.loss_curve import Rise
 from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
@@ -77,6 +78,9 @@ class Health:
         """For each island: its round, its count of refused contributions, and when they began."""
         self._troubles: dict[str, float] = {}
         self._learning = Learning()
+        self._lines = Lines()
+        self.figures: Figures = {}
+        """The measured links. The coordinator keeps them current."""
 
     @property
     def rise(self) -> Rise | None:
@@ -123,6 +127,7 @@ class Health:
             },
             learning=self._learning.observe(status, unix_s),
             unlinked=link_rules.track(facts.unlinked, status, unix_s),
+            lines=self._lines.observe(status, self.figures),
             parity=self._incidents.get("parity"),
             state_lost=self._incidents.get("state_lost"),
             checkpoint=self._incidents.get("checkpoint"),
@@ -132,6 +137,11 @@ class Health:
             judge.run_rules(self._facts), self._first_seen, unix_s
         )
         self.verdict = judge.judge(self._facts, findings)
+
+    def take_probe(self, unix_s: float) -> bool:
+        """Returns whether the links should be measured again now. See `Lines`."""
+        has_slow_line = any(finding.kind == "line" for finding in self.verdict.findings)
+        return self._lines.take_probe(unix_s, has_slow_line=has_slow_line)
 
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""

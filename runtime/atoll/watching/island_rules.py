@@ -11,6 +11,7 @@ from dataclasses import replace
 from shlex import quote
 
 from atoll.watching.facts import AWAY_S, LEAVING_STATES, IslandFacts, JobFacts, SupervisedIsland
+from atoll.watching.line_rules import slow_line
 from atoll.watching.phrases import ADDRESS, JOB, join_names, plural, short_span, span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage
 
@@ -285,7 +286,7 @@ def slow(facts: JobFacts) -> Iterator[Finding]:
 def slow_exchanges(facts: JobFacts) -> Iterator[Finding]:
     """Reports that exchanges take longer than training, unless a slow island is the cause."""
     members = [island for island in facts.members if island.compute_s > 0]
-    if len(members) < 2 or any(slow(facts)):
+    if len(members) < 2 or any(slow(facts)) or any(slow_line(facts)):
         return
     waits_s = sum(island.wait_s for island in members)
     fraction = waits_s / (waits_s + sum(island.compute_s for island in members))
@@ -318,6 +319,7 @@ RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
     restarts,
     missing,
     slow,
+    slow_line,
     slow_exchanges,
     churn,
 )

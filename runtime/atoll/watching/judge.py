@@ -14,7 +14,7 @@ from atoll.watching.facts import JobFacts
 from atoll.watching.phrases import plural, short_span, time_tag
 from atoll.watching.verdict import Finding, Level, Stage, Verdict
 
-SETTLE_S = {"slow": 30.0, "waits": 900.0, "few": 10.0}
+SETTLE_S = {"slow": 30.0, "waits": 900.0, "few": 10.0, "line": 10.0}
 """How long these kinds must persist to be reported; one round or the job's end can cause them."""
 STALL_KINDS = ("still", "few")
 """The kinds of findings that mean that training has stalled."""
@@ -44,9 +44,8 @@ def debounce(
         first_seen_s = since[finding.kind, finding.island]
         if now_s - first_seen_s >= SETTLE_S.get(finding.kind, 0.0):
             # These rules see only the last round, so their texts lack a start time.
-            since_text = (
-                f" (since {time_tag(first_seen_s)})" if finding.kind in ("slow", "waits") else ""
-            )
+            lacks_start = finding.kind in ("slow", "waits", "line")
+            since_text = f" (since {time_tag(first_seen_s)})" if lacks_start else ""
             lasting.append(
                 replace(
                     finding,

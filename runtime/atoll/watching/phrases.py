@@ -48,6 +48,12 @@ def short_span(seconds: float) -> str:
     return f"{seconds:.2g} s" if seconds < 9.95 else span(seconds)
 
 
+def line_rate(bytes_per_s: float) -> str:
+    """Formats a line's rate with two digits, such as 0.96 Mbit/s, 120 Mbit/s or 2.5 Gbit/s."""
+    mbit = float(f"{8e-6 * bytes_per_s:.2g}")
+    return f"{mbit:g} Mbit/s" if mbit < 1000 else f"{mbit / 1000:g} Gbit/s"
+
+
 def plural(number: int, noun: str) -> str:
     """Formats a count with its noun, such as "1 island" or "2 islands"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

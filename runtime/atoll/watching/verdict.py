@@ -37,7 +37,7 @@ class Stage(enum.StrEnum):
 KINDS = (
     *("still", "away", "late", "hangs", "few", "missing", "restarts", "slow", "waits", "churn"),
     *("state_lost", "parity", "not_finite", "disk_full", "checkpoint", "machine", "certificate"),
-    *("outlier", "removed", "spike", "rising", "apart", "floor", "unlinked"),
+    *("outlier", "removed", "spike", "rising", "apart", "floor", "unlinked", "line"),
 )
 """docs/rules/monitoring.md explains these kinds of findings."""
 

@@ -16,6 +16,7 @@ from atoll.rounds.course.progress import progress_of
 from atoll.rounds.course.report import RoundReport, Timing
 from atoll.rounds.course.settings import SLOW, Settings
 from atoll.rounds.course.state import Course
+from atoll.state.fetch import SMALLEST_PART
 
 _HISTORY = 7
 """Measurements are medians over this many rounds, which hides evaluations and joins."""
@@ -52,7 +53,9 @@ class AutoPolicy:
     ) -> tuple[Settings, Mapping[str, Any]]:
         # These reports close round_ - 2, and time the exchange before that.
         timed = course.plan_of(round_ - 3).changed.get("codec", recipe.COARSE)
-        memory = _remembered(course.memory, [r.timing for r in reports if r.timing], _bits(timed))
+        timings = [report.timing for report in reports if report.timing]
+        memory = _remembered(course.memory, timings, _bits(timed))
+        memory = _with_joiner(memory, _replay_s(timings), _bits(timed), islands)
         memory.setdefault("sent", _FIRST_ROUNDS * self._bytes(self.first["codec"], islands))
         if self.budget is not None:
             memory |= _other_costs(memory, reports)
@@ -65,7 +68,7 @@ class AutoPolicy:
             total_steps=total and max(total, step + 1),
             exchange_steps=0.0,
             largest=self.largest,
-            replay_steps=_replay_steps([r.timing for r in reports if r.timing]),
+            replay_steps=_replay_steps(memory),
             copy_steps=median_low(memory.get("copies", [0.0])),
             agreement=median_low(memory["agreement"] or [1.0]),
             is_normalized=self.is_normalized,
@@ -141,8 +144,35 @@ def _other_costs(memory: Mapping[str, Any], reports: Sequence[RoundReport]) -> d
     }
 
 
-def _replay_steps(timings: Sequence[Timing]) -> float:
-    return max((one.replay_s / one.step_s for one in timings if one.step_s), default=0.0)
+def _replay_s(timings: Sequence[Timing]) -> float:
+    """Returns the time that a round's means take to reach a joiner from all members together.
+
+    One that serves it but has no rate yet counts like the mean of the others.
+    """
+    rates = [1 / one.replay_s for one in timings if one.replay_s]
+    serving = sum(bool(one.replay_s or one.served_bytes >= SMALLEST_PART) for one in timings)
+    return len(rates) / (serving * math.fsum(rates)) if rates else 0.0
+
+
+def _with_joiner(
+    memory: Mapping[str, Any], replay_s: float, bits: float, islands: int
+) -> dict[str, Any]:
+    """Remembers a joiner's line. If that is slow, it replaces the times of the exchanges once the
+    joiner is a member, since their median would take four rounds to notice."""
+    updated = {name: value for name, value in memory.items() if name != "joiner"}
+    joiner_s, joiner_bits, islands_before = memory.get("joiner", (0.0, bits, islands))
+    if islands > islands_before:
+        seconds = recipe.exchange_with_joiner(joiner_s, islands)
+        if seconds > recipe.SLOWER_LINE * median_low([s for s, _ in memory["exchanges"]] or [0.0]):
+            updated["exchanges"] = [[seconds, joiner_bits]] * (_HISTORY // 2)
+    elif replay_s:
+        updated["joiner"] = [replay_s, bits, islands]
+    return updated
+
+
+def _replay_steps(memory: Mapping[str, Any]) -> float:
+    steps_s = [median_low(recent) for recent in memory["steps"].values() if recent]
+    return float(memory["joiner"][0] / min(steps_s)) if "joiner" in memory and steps_s else 0.0
 
 
 def _slow_steps(steps_s: Mapping[str, Sequence[float]], steps: int) -> dict[str, int]:

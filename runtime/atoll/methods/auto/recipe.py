@@ -7,7 +7,7 @@ on every machine.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from atoll.rounds.course.settings import Settings
@@ -29,6 +29,10 @@ _COPYING = 0.1
 """An elastic island's copies take at most this part of a round. No delay hides them."""
 _REPLAYING = 1 / 4
 """The means take at most this part of a joiner's line, which adds 15 % to its transfer."""
+_REPLAYING_SLOW, SLOWER_LINE = 1 / 6, 2.0
+"""They take this part if they need so many times as long as an exchange. Up to that, a joiner is as
+fast as the members, whose lines it shares. A slower one will lengthen the rounds anyway, and the
+members wait for the means that it lacks when it enters."""
 _SHARING = 1.6
 """An exchange takes this much longer beside a joiner, which yields the line for 0.7 of its usual
 time and then takes two thirds."""
@@ -90,8 +94,13 @@ def fragments_for(parameters: int) -> int:
 
 def choose(now: Situation, given: Settings) -> dict[str, Any]:
     """Returns the settings of a round, apart from its codec. They suit those that are `given`."""
-    steps = given.get("sync_every") or round_steps(now, may_overlap=given.get("delay_steps") != 0)
-    momentum = given.get("outer_momentum", round(1 - 1 / horizon(now, steps), 2))
+    steps, usual = (
+        given.get("sync_every") or round_steps(one, may_overlap=given.get("delay_steps") != 0)
+        for one in (now, replace(now, replay_steps=0.0))
+    )
+    # A momentum that began with a joiner's long rounds would double the state that it fetches.
+    rounds = horizon(now, steps) if usual > _SHORT else 1.0
+    momentum = given.get("outer_momentum", round(1 - 1 / rounds, 2))
     # A rate of 1 solves the sharpest directions in one round. Above a momentum of 0.6 it
     # overshoots.
     rate = given.get("outer_lr", round(min(1.0, math.sqrt(2.5 * (1 - momentum))), 2))
@@ -115,7 +124,8 @@ def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
     """Returns the fewest steps of a round that the line and the budget allow."""
     free = min(_free_steps(now, now.largest, may_overlap), _early_steps(now, may_overlap))
     if now.replay_steps:
-        free = max(free, now.replay_steps / _REPLAYING)
+        is_slow = now.replay_steps > SLOWER_LINE * now.exchange_steps
+        free = max(free, now.replay_steps / (_REPLAYING_SLOW if is_slow else _REPLAYING))
     elif now.islands == 1:
         free = max(min(_LONE_STEPS, now.length / 100), _LONE_STEPS * now.exchange_steps)
     free = max(free, now.copy_steps / _COPYING)
@@ -147,13 +157,21 @@ def _budgeted_steps(now: Situation) -> int:
 
 def delay_steps(now: Situation, steps: int) -> int:
     """Returns for how many steps of a round training overlaps an exchange."""
-    is_brief = now.exchange_steps <= max(1.0, _WAITING * steps * now.largest)
+    slower = _SHARING if now.replay_steps else 1
+    # A joiner may enter during this round, whose exchanges then cross its line.
+    entered = exchange_with_joiner(now.replay_steps, now.islands + 1)
+    is_brief = max(now.exchange_steps, entered) <= max(1.0, _WAITING * steps * now.largest)
     blocks = is_brief or _early_steps(now) < _free_steps(now, now.largest)
     if now.islands == 1:  # Its fragments cross the bus, which a delay hides at no cost.
-        blocks = now.largest == 1
-    slower = _SHARING if now.replay_steps else 1
-    delay = math.ceil(slower * now.largest * now.exchange_steps)
+        blocks = now.largest == 1 and not entered
+    delay = math.ceil(now.largest * max(slower * now.exchange_steps, entered))
     return 0 if blocks else min(delay, round(slower * steps * _OVERLAPPED))
+
+
+def exchange_with_joiner(replay: float, islands: int) -> float:
+    """Returns how long an exchange of so many islands takes on a line that needs `replay` for a
+    mean. Each island sends and receives 2 (N - 1) / N means."""
+    return replay * 2 * (islands - 1) / islands
 
 
 def horizon(now: Situation, steps: int) -> float:

@@ -4,6 +4,7 @@ sweep        fetches each block once, from the newest version, and replays later
 routes       the cheapest way from a block's content to the job's (pure)
 draft        the blocks received so far, and the arithmetic of a replay
 lookout      notices newer versions, and exchanges that need the line
+intake       measures, at a holder, how fast joiners fetch (pure)
 one_version  takes the place of a sweep where no step can be replayed
 
 `atoll.rounds.past_steps` is the holders' side.

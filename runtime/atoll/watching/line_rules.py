@@ -1,0 +1,82 @@
+"""Finds the islands whose lines set the time of everybody's exchanges. Pure functions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from shlex import quote
+
+from atoll.watching.facts import JobFacts, Line, LineFacts
+from atoll.watching.phrases import JOB, join_names, line_rate, plural, short_span
+from atoll.watching.verdict import Finding, Level, Stage
+
+SLOW_LINE_RATIO = 4.0
+"""A line is slow if the others are this many times as fast. Probes can be off by a factor of 2."""
+MIN_LINE_FRACTION = 0.4
+"""It sets the exchanges if its bytes need this fraction of their time, without the round trips."""
+MIN_COST_FRACTION = 0.1
+"""It is reported if the others wait for this fraction of a round, or if `Auto` fits the rounds to
+exchanges that take so much of them."""
+MIN_EXCHANGE_S = 0.1
+_ROUND_TRIPS = 2
+"""An exchange on the fastest line still takes these: for the parts, the sums and the commit."""
+
+
+def slow_line(facts: JobFacts) -> Iterator[Finding]:
+    """Reports lines that are far slower than most, or a link of two that has become so."""
+    now = facts.lines
+    if facts.stage is not Stage.TRAINING or now is None or len(now.lines) < 2:
+        return
+    ranked = sorted(now.lines, key=lambda line: line.bytes_per_s)
+    is_pair = len(ranked) == 2
+    usual = now.best_bytes_per_s if is_pair else ranked[len(ranked) // 2].bytes_per_s
+    slow = [line for line in ranked if SLOW_LINE_RATIO * line.bytes_per_s <= usual]
+    if not slow or now.exchange_s < MIN_EXCHANGE_S:
+        return
+    rest = usual if is_pair else ranked[len(slow)].bytes_per_s
+    if not (cost := _cost(now, slow[0], rest)):
+        return
+    own, others = line_rate(slow[0].bytes_per_s), line_rate(usual)
+    if is_pair:
+        yield Finding(
+            kind="line",
+            level=Level.NOTE,
+            text=f"The link between {join_names([line.island for line in now.lines])} has fallen "
+            f"from {others} to {own}, and two islands cannot tell whose line it is: {cost}",
+            since_s=facts.now_s,
+            advice="measure both sites' lines against a third machine",
+        )
+        return
+    names = [line.island for line in slow]
+    whose = f"{names[0]}'s line sets" if len(slow) == 1 else f"The lines of {join_names(names)} set"
+    yield Finding(
+        kind="line",
+        level=Level.WARNING,
+        text=f"{whose} everybody's rounds ({own}, the others {others}): {cost}",
+        since_s=facts.now_s,
+        advice="; ".join(f"atoll drain {JOB}{quote(name)}" for name in names)
+        + f"  # the job then goes on with {len(ranked) - len(slow)} of {len(ranked)} islands",
+        island=names[0] if len(slow) == 1 else "",
+    )
+
+
+def _cost(now: LineFacts, slowest: Line, rest_bytes_per_s: float) -> str:
+    """Says what the slowest line costs, or nothing if that is little or has another cause."""
+    line_s = slowest.sent_bytes / slowest.bytes_per_s
+    if line_s < MIN_LINE_FRACTION * now.exchange_s:
+        return ""
+    without_s = now.exchange_s * slowest.bytes_per_s / rest_bytes_per_s
+    without_s += _ROUND_TRIPS * min(line.rtt_s for line in now.lines)
+    costs = []
+    steps = math.ceil(now.steps * without_s / now.exchange_s)
+    if steps < now.steps and now.exchange_s >= MIN_COST_FRACTION * now.round_s:
+        costs.append(
+            f"a round has {plural(now.steps, 'step')} instead of about {steps}, so the model "
+            "learns less from the same data"
+        )
+    if now.wait_s >= MIN_COST_FRACTION * now.round_s > 0:
+        costs.append(f"all islands wait for {min(1.0, now.wait_s / now.round_s):.0%} of the time")
+    if not costs or 2 * without_s > now.exchange_s:
+        return ""
+    exchange = f"an exchange takes {short_span(now.exchange_s)}"
+    return "; ".join([f"{exchange} instead of about {short_span(without_s)}", *costs])

@@ -1,0 +1,144 @@
+"""Follows what exchanges cost, and estimates each island's line. Pure.
+
+Links are probed when an island joins. A line that changes later shows first in the time that all
+exchanges take, which does not say whose line it is. `Lines` then asks for new probes, which do.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from statistics import median
+
+from atoll.membership.events import JobStatus
+from atoll.membership.messages import LinkFigures, PeerId, Report
+from atoll.watching.facts import Line, LineFacts
+
+Figures = Mapping[tuple[PeerId, PeerId], LinkFigures]
+
+_ROUNDS = 3
+"""Figures are medians over this many rounds, which hides one that a failure has held up."""
+_CHANGE = 2.0
+"""Links are probed again once a byte's exchange takes this many times longer, or shorter."""
+_LEAST_PROBED_S = 0.25
+"""Shorter exchanges vary as much with the load of the machines."""
+_FIRST_DOUBT_S, _LONGEST_DOUBT_S = 120.0, 3600.0
+"""A slow line is probed again after a time that doubles, as other traffic can mislead a probe."""
+_LEAST_INTERVAL_S = 15.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Round:
+    exchange_s: float
+    round_s: float
+    wait_s: float
+    steps: int
+    sent_bytes: Mapping[str, float]
+
+    @property
+    def s_per_byte(self) -> float:
+        return self.exchange_s / max(1.0, *self.sent_bytes.values())
+
+
+class Lines:
+    """Call `observe` regularly, and `take_probe` after it."""
+
+    def __init__(self) -> None:
+        self._reports: dict[PeerId, Report] = {}
+        self._rounds: deque[_Round] = deque(maxlen=_ROUNDS)
+        self._probed: _Round | None = None  # a usual round, when the links were last probed
+        self._probed_s, self._doubt_s = -math.inf, _FIRST_DOUBT_S
+        self._facts: LineFacts | None = None
+
+    def observe(self, status: JobStatus, figures: Figures) -> LineFacts | None:
+        """Returns None until the present members have ended some rounds together."""
+        members = set(status.members)
+        peers = [peer for peer in status.peers if peer.info.id in members]
+        islands = {peer.info.id: peer.info.island for peer in peers}
+        reports = {peer.info.id: peer.report or Report() for peer in peers}
+        if reports.keys() != self._reports.keys():
+            self._reports, self._facts = reports, None
+            self._rounds.clear()
+        elif all(one.round > self._reports[peer].round for peer, one in reports.items()):
+            is_timed = all(1e-9 < one.exchange_s < 1e9 for one in reports.values())
+            if is_timed and len({*islands.values()}) > 1:
+                self._rounds.append(_round_between(self._reports, reports, islands))
+            if is_timed and len(self._rounds) == _ROUNDS:
+                self._facts = self._summed_up(tuple(self._lines(islands, figures)))
+            self._reports = reports
+        return self._facts
+
+    def take_probe(self, now_s: float, *, has_slow_line: bool) -> bool:
+        """Returns whether all links should be probed now, and assumes that they then are."""
+        if len(self._rounds) < _ROUNDS:
+            return False
+        usual = sorted(self._rounds, key=lambda one: one.s_per_byte)[_ROUNDS // 2]
+        if (before := self._probed) is None:
+            self._probed, self._probed_s = usual, now_s - _LEAST_INTERVAL_S
+            return False
+        has_changed = not 1 / _CHANGE < usual.s_per_byte / before.s_per_byte < _CHANGE
+        if has_changed and max(usual.exchange_s, before.exchange_s) >= _LEAST_PROBED_S:
+            if now_s < self._probed_s + _LEAST_INTERVAL_S:
+                return False
+            self._doubt_s = _FIRST_DOUBT_S
+        elif has_slow_line and now_s >= self._probed_s + self._doubt_s:
+            self._doubt_s = min(2 * self._doubt_s, _LONGEST_DOUBT_S)
+        else:
+            return False
+        self._probed, self._probed_s = usual, now_s
+        return True
+
+    def _summed_up(self, lines: tuple[Line, ...]) -> LineFacts:
+        slowest = min((line.bytes_per_s for line in lines), default=0.0)
+        return LineFacts(
+            lines=lines,
+            best_bytes_per_s=max(slowest, self._facts.best_bytes_per_s if self._facts else 0.0),
+            exchange_s=median(one.exchange_s for one in self._rounds),
+            round_s=median(one.round_s for one in self._rounds),
+            wait_s=median(one.wait_s for one in self._rounds),
+            steps=self._rounds[-1].steps,
+        )
+
+    def _lines(self, islands: Mapping[PeerId, str], figures: Figures) -> Iterator[Line]:
+        """A line is as fast as its best link, in the slower direction. A probe gets only a share
+        of a busy line, so it is also at least as fast as the exchanges show."""
+        rates: Counter[tuple[str, str]] = Counter()  # An island's processes probe at the same time.
+        rtt_s: dict[str, float] = {}
+        for (one, other), link in figures.items():
+            if one in islands and other in islands:
+                rates[islands[one], islands[other]] += round(link.rate_bytes_per_s)
+                rtt_s[islands[one]] = min(rtt_s.get(islands[one], math.inf), link.rtt_s)
+        up: Counter[str] = Counter()
+        down: Counter[str] = Counter()
+        for (sender, receiver), rate in rates.items():
+            up[sender], down[receiver] = max(up[sender], rate), max(down[receiver], rate)
+        for name, probed in sorted((up & down).items()):
+            shown = median(one.sent_bytes[name] / one.exchange_s for one in self._rounds)
+            yield Line(
+                island=name,
+                bytes_per_s=max(probed, shown),
+                sent_bytes=median(one.sent_bytes[name] for one in self._rounds),
+                rtt_s=rtt_s[name],
+            )
+
+
+def _round_between(
+    before: Mapping[PeerId, Report], after: Mapping[PeerId, Report], islands: Mapping[PeerId, str]
+) -> _Round:
+    sent_bytes = dict.fromkeys(islands.values(), 0.0)
+    exchange_s = dict.fromkeys(islands.values(), 0.0)
+    for peer, report in after.items():
+        name, last = islands[peer], before[peer]
+        sent_bytes[name] += max(0, report.sent_bytes - last.sent_bytes) / (
+            report.round - last.round
+        )
+        exchange_s[name] = max(exchange_s[name], report.exchange_s)
+    return _Round(
+        exchange_s=min(exchange_s.values()),  # The island that came last has waited for no other.
+        round_s=median(one.round_s for one in after.values()),
+        wait_s=min(one.sync_s for one in after.values()),
+        steps=max(one.chosen_steps for one in after.values()),
+        sent_bytes=sent_bytes,
+    )
