@@ -18,6 +18,8 @@ MIN_COST_FRACTION = 0.1
 """It is reported if the others wait for this fraction of a round, or if `Auto` fits the rounds to
 exchanges that take so much of them."""
 MIN_EXCHANGE_S = 0.1
+_BLOCKING_ROUND = 6
+"""`Auto` makes a round this many times as long as an exchange of under a step."""
 _ROUND_TRIPS = 2
 """An exchange on the fastest line still takes these: for the parts, the sums and the commit."""
 
@@ -68,7 +70,9 @@ def _cost(now: LineFacts, slowest: Line, rest_bytes_per_s: float) -> str:
     without_s = now.exchange_s * slowest.bytes_per_s / rest_bytes_per_s
     without_s += _ROUND_TRIPS * min(line.rtt_s for line in now.lines)
     costs = []
+    exchange_steps = without_s * now.steps / max(now.round_s - now.wait_s, without_s)
     steps = math.ceil(now.steps * without_s / now.exchange_s)
+    steps = max(steps, math.ceil(_BLOCKING_ROUND * min(1.0, exchange_steps)))
     if steps < now.steps and now.exchange_s >= MIN_COST_FRACTION * now.round_s:
         costs.append(
             f"a round has {plural(now.steps, 'step')} instead of about {steps}, so the model "
