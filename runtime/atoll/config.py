@@ -596,6 +596,13 @@ class SessionSettings:
     workers_at: str | None = setting(
         None, "Coordinator of this island's elastic workers; `atoll run --elastic` provides one."
     )
+    training: int | None = setting(
+        None,
+        "Number of this training in a script that has several, from 1. Give it if the script skips "
+        "trainings by itself; not set: they are counted.",
+        minimum=1,
+        maximum=1_000_000,
+    )
     restart: int = setting(0, "How many times the launcher has restarted this island.", minimum=0)
 
     @property

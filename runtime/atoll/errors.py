@@ -60,13 +60,22 @@ class CannotJoin(RuntimeFault):
 
     `final` is true if restarting the island will not help, and `retry` if the job is making room
     for it. `shard_groups` is the job's number of shard groups if the refusing coordinator knew it,
-    and 0 otherwise.
+    and 0 otherwise. `training` is the job's if the island's script is in another of its trainings,
+    and `last_round` is the last of the island's if that is over.
     """
 
     def __init__(
-        self, message: str, *, final: bool = False, shard_groups: int = 0, retry: bool = False
+        self,
+        message: str,
+        *,
+        final: bool = False,
+        shard_groups: int = 0,
+        retry: bool = False,
+        training: int = 0,
+        last_round: int = 0,
     ) -> None:
         super().__init__(message)
+        self.training, self.last_round = training, last_round
         self.shard_groups, self.retry = shard_groups, retry
         self.final = final
 

@@ -55,6 +55,9 @@ DRAIN_S = 1.0
 # How long to wait for a process to exit once its connections have closed. A small script took 4 ms
 # on a busy machine; a large one has more memory to release.
 EXIT_WAIT_S = 2.0
+# A script that runs on after a training may begin another. The job is complete once it has ended,
+# or once its coordinator has given no status for this long.
+COMPLETE_S = 4.0
 
 REGROUPED = Departure.REGROUPED.value
 DRAINED = "it was drained"
@@ -155,6 +158,7 @@ class Job:
         self._stop_reason = ""
         self._attempt = 0
         self._final_round = 0  # of a job that other launchers' islands have completed
+        self._completion: asyncio.TimerHandle | None = None
         self._others_round = 0  # the last one that was seen with only those islands in the job
         self._is_job_stopped = False
         self._last_words = LastWords(
@@ -229,6 +233,7 @@ class Job:
             self._last_holders(),
             self._final_round or self._round_missed_at_stop(),
         )
+        self.stored = replace(self.stored, earlier=tuple(self._saves.earlier))
         islands = self._supervisor.islands
         verdict = self._observer.verdict
         # If the islands have only left, the job goes on elsewhere or later, and may yet roll back.
@@ -423,6 +428,8 @@ class Job:
             self._feed(sv.Silent(island=event.island))
         if event.kind is Kind.VERDICT and self._observer.verdict is not None:
             self._display.show_verdict(self._observer.verdict)
+        if event.kind is Kind.TRAINING:
+            self._final_round = self._others_round = 0
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(self._plan.floor)
         if event.kind is Kind.STOPPING:
@@ -457,9 +464,14 @@ class Job:
             self._feed(sv.OthersPresent(count=others))
         finished = {one.island for one in status.departed if one.reason == pb.DEPARTURE_FINISHED}
         is_elsewhere = bool(finished) and finished.isdisjoint(self._islands)
+        if self._completion is not None:
+            self._completion.cancel()
         if status.verdict.stage == Stage.FINISHED and is_elsewhere:
             self._final_round = status.round
-            self._feed(sv.JobComplete())
+            if any(one.island in finished and one.state == "running" for one in status.supervised):
+                self._completion = self._loop.call_later(COMPLETE_S, self._feed, sv.JobComplete())
+            else:
+                self._feed(sv.JobComplete())
 
     def _record_peer(self, island: str, peer: bytes, member: bool) -> None:
         """Infers a join from the status, since a coordinator that crashed may lose the event."""

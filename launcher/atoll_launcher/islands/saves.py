@@ -48,6 +48,8 @@ class Saves:
         self._live: dict[socket.socket, _Process] = {}
         self._last: dict[tuple[str, int], SaveStatus] = {}
         self._newest = SaveStatus()
+        self.earlier: list[SaveStatus] = []
+        """`newest` at the end of each earlier training of the script."""
         self._following: asyncio.TimerHandle | None = None
         loop.add_reader(self._listener, self._accept)
 
@@ -172,6 +174,11 @@ class Saves:
                 self._drop(link)
                 return
             process.status, process.heard_s = status, self._loop.time()
+            if status.training > self._newest.training:
+                self.earlier += [self._newest] * bool(self._newest.stored_round)
+                self._newest, self._last = status, {}
+            if status.training < self._newest.training:
+                continue
             if status.generation > self._newest.generation:  # A rollback has undone later rounds.
                 self._newest, self._last = status, {}
             if status.generation < self._newest.generation:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from atoll.checkpoint.folders import training_folder
 from atoll.checkpoint.status import SaveStatus
 from atoll_launcher import exit_codes
 from atoll_launcher.islands.supervisor_events import Finish
@@ -59,12 +60,14 @@ class Stored:
         last: The status with the last committed round.
         problem: Why a location has not taken that round.
         final_round: The job's last round, if only other launchers' islands have reached it.
+        earlier: Names the last checkpoint of each earlier training of the script.
     """
 
     newest: SaveStatus = field(default_factory=SaveStatus)
     last: SaveStatus = field(default_factory=SaveStatus)
     problem: str = ""
     final_round: int = 0
+    earlier: tuple[SaveStatus, ...] = ()
 
     @property
     def shortfall(self) -> str:
@@ -112,11 +115,17 @@ class Stored:
         command = shlex.join(["atoll", *_without_secrets(arguments)])
         if enrolled is not None:
             command = f"ATOLL_TLS_DIR={shlex.quote(str(enrolled))} {command}"
+        url = url.removesuffix(f"/{training_folder(self.newest.training)}")
         if self._has_fallen_back:  # A script that names its location ignores the URL below.
             command = f"ATOLL_CHECKPOINT_FOLDER={shlex.quote(url)} {command}"
         resume = f"ATOLL_CHECKPOINT_URL={shlex.quote(url)} {command}"
         is_of_use = self.line and not self._is_outdated
-        return [f"to export: {export}", f"to resume: {resume}"] if is_of_use else []
+        earlier = [
+            f"to export training {one.training}: atoll export {shlex.quote(one.url)} "
+            f"--to model-{one.training}"
+            for one in self.earlier
+        ]
+        return [*earlier, f"to export: {export}", f"to resume: {resume}"] if is_of_use else earlier
 
 
 def sum_up(

@@ -35,8 +35,24 @@ def audit(folders: tuple[Path, ...], samples: int | None, shards: tuple[int, ...
     """Check that the islands held the same state, and that no sample was lost or used twice.
 
     Give the log folder of every start of the job, from every site. The default is that of the last
-    job in this folder.
+    job in this folder. Each training of a script is checked by itself.
     """
+    from atoll.checkpoint.folders import trainings_in
+    from atoll_launcher.watch import ended_jobs
+
+    if not folders and (ended := ended_jobs.load()) is not None:
+        folders = (Path(ended.log_dir),)
+    later = trainings_in({one.name for folder in folders for one in folder.glob("training-*")})
+    codes = []
+    for name in ["", *later] if later else ():
+        # An island writes no journal of a training that was over when it came.
+        if own := [one / name for one in folders if any((one / name).glob("ledger-*"))]:
+            print(f"{(name or 'training-1').replace('-', ' ')}:")
+            codes.append(_audit(own, samples, shards))
+    return max(codes) if codes else _audit(folders, samples, shards)
+
+
+def _audit(folders: Sequence[Path], samples: int | None, shards: tuple[int, ...]) -> int:
     from atoll.watching.phrases import plural
 
     try:
@@ -83,12 +99,9 @@ def audit(folders: tuple[Path, ...], samples: int | None, shards: tuple[int, ...
 
 def _log_folders(folders: Sequence[Path]) -> list[Path]:
     from atoll.data.journal import files_in
-    from atoll_launcher.watch import ended_jobs
 
     if not folders:
-        if (ended := ended_jobs.load()) is None:
-            raise LauncherError("no job has ended in this folder; name its logs: atoll audit DIR")
-        folders = [Path(ended.log_dir)]
+        raise LauncherError("no job has ended in this folder; name its logs: atoll audit DIR")
     for folder in folders:
         if not files_in(folder):
             raise LauncherError(

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from pathlib import Path
 
 import click
 
+from atoll.checkpoint.folders import join_url, trainings_in
+from atoll.checkpoint.storage import open_storage
 from atoll.errors import CheckpointError
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
@@ -56,6 +59,9 @@ def export(
     for warning in result.warnings:
         print(f"atoll: warning: {warning}", file=sys.stderr)
     print(f"{to}: {', '.join(result.weights)}, {scaled_bytes(result.nbytes)}, of {result.name}")
+    with contextlib.suppress(OSError):
+        if later := trainings_in(open_storage(checkpoint).folders()):
+            print(f"that is the first training; the last is {join_url(checkpoint, later[-1])}")
     if result.added:
         origin = result.base or "a new model"
         print(f"{result.added} tensors that were not trained are those of {origin}")

@@ -55,6 +55,7 @@ class Kind(enum.StrEnum):
     STEERED = "steered"  # round, message: an order or a changed setting takes effect
     STATE_LOST = "state_lost"  # message
     RESUMING = "resuming"  # message: new processes take up a stored job
+    TRAINING = "training"  # message: the script's next training begins
     CHECKPOINT = "checkpoint"  # message: a checkpoint is complete
     CHECKPOINT_FAILED = "checkpoint_failed"  # message: training continues
     CHECKPOINT_DAMAGED = "checkpoint_damaged"  # message: skipped while restoring

@@ -64,6 +64,7 @@ _KINDS = {
         Kind.STEERED,
         Kind.STATE_LOST,
         Kind.RESUMING,
+        Kind.TRAINING,
         Kind.CHECKPOINT,
         Kind.CHECKPOINT_FAILED,
         Kind.CHECKPOINT_DAMAGED,

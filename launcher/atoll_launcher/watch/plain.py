@@ -150,7 +150,14 @@ def plain_line(event: Event) -> str | None:
             return _members_line(event.names("members"))
         case Kind.ROUND:
             return _round_line(event)
-        case Kind.REVOKED | Kind.DRAINING | Kind.RELAYED | Kind.STEERED | Kind.RESUMING:
+        case (
+            Kind.REVOKED
+            | Kind.DRAINING
+            | Kind.RELAYED
+            | Kind.STEERED
+            | Kind.RESUMING
+            | Kind.TRAINING
+        ):
             return event.text("message")
         case Kind.PARITY:
             return f"PARITY BROKEN: {event.text('message')}"

@@ -3,6 +3,7 @@
     round-.../                     the shared state, if islands have one process
     shard-0-of-2/round-.../        the first of two parts of the shared state
     own-ISLAND-0-of-2/round-.../   the first of two parts of an island's own state
+    training-2/...                 all of these for the second training of a script
 
 Older versions wrote the parts of elastic islands to `part-00000`, `part-00001` and so on.
 """
@@ -11,11 +12,13 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterable
 from urllib.parse import quote
 
 _SHARED = re.compile(r"shard-(\d{1,5})-of-(\d{1,5})")
 _OWN = re.compile(r"own-(.+)-(\d{1,5})-of-(\d{1,5})")
 _WORKER = re.compile(r"part-(\d{5})")
+_TRAINING = re.compile(r"training-\d+")
 _MAX_NAME_CHARS = 150
 """Limits an island's name within a folder name; file systems allow 255 characters in all."""
 
@@ -54,6 +57,16 @@ def owner_of(folder: str) -> tuple[str, int, int] | None:
     """Parses an own-state folder's name as (name, number, count), or returns None."""
     match = _OWN.fullmatch(folder)
     return (match[1], int(match[2]), int(match[3])) if match else None
+
+
+def training_folder(number: int) -> str:
+    """Returns the folder of a script's training, counted from 1; "" is the URL itself."""
+    return "" if number == 1 else f"training-{number}"
+
+
+def trainings_in(folders: Iterable[str]) -> list[str]:
+    """Returns the folders of later trainings among these, in order."""
+    return sorted(filter(_TRAINING.fullmatch, folders), key=lambda name: (len(name), name))
 
 
 def join_url(url: str, folder: str) -> str:

@@ -120,6 +120,8 @@ class IslandCheckpoints:
     ) -> None:
         self.saved: Checkpointable | None = None
         """The state to save."""
+        self.only_reads = False
+        """Whether the session passes through a training that is over."""
         self.offered = 0
         """The `rollbacks.rank_of` the newest checkpoint that this process found as it joined."""
         self.skipped: Manifest | None = None
@@ -179,7 +181,7 @@ class IslandCheckpoints:
                 "group; call torch.distributed.init_process_group before you make the method"
             )
             self._site = None
-        if self._site is None:
+        if self._site is None or self.only_reads:
             return lambda: saved.round
         for place in self._site.places:
             place.checkpointer.counts = saved.counts
@@ -274,7 +276,7 @@ class IslandCheckpoints:
     def begin(self, on_exit: Callable[[BaseException | None], None]) -> None:
         """Starts to save `saved`, which now holds the job's state. Idempotent."""
         site, saved = self._site, self.saved
-        if site is None or saved is None or self._has_begun:
+        if site is None or saved is None or self._has_begun or self.only_reads:
             return
         self._has_begun, is_back = True, bool(self._last.places)
         site.meet()
@@ -411,7 +413,7 @@ class IslandCheckpoints:
     def round_over(self, epoch: int) -> None:
         """Holds the round that committed in view `epoch`, and starts a checkpoint if one is due."""
         site, saved, membership = self._site, self.saved, self._membership()
-        if site is None or saved is None or not saved.round:
+        if site is None or saved is None or not saved.round or self.only_reads:
             return
         self._end_restoring()
         members = membership.history.get(epoch, membership.view).ids
@@ -512,5 +514,5 @@ def _meeting_file(settings: SessionSettings) -> str | None:
     """Names a file for this start of the island, if a launcher has started it."""
     if settings.launcher_socket is None:
         return None
-    name = f"{settings.launcher_socket}-{settings.island}-{settings.restart}"
+    name = f"{settings.launcher_socket}-{settings.island}-{settings.restart}-{settings.training}"
     return os.path.join(tempfile.gettempdir(), name)

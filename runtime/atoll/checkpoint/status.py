@@ -35,6 +35,7 @@ class SaveStatus:
     shard: int = 0
     unit: str = "round"
     is_elastic: bool = False
+    training: int = 1
     round: int = 0
     generation: int = 0
     stored_round: int = 0

@@ -103,6 +103,7 @@ class ControlClient:
         probes: bool = True,
         identity: Identity | None = None,
         leave_s: float = 30.0,
+        training: int = 1,
         steps: Callable[[], int] = lambda: 0,
         activity: Activity | None = None,
         on_sample: Callable[[], None] = lambda: None,
@@ -149,6 +150,7 @@ class ControlClient:
             coordinators=coordinators,
             leave_s=leave_s,
             max_rate_bytes_per_s=max_rate_bytes_per_s,
+            training=training,
         )
         self._machine = self._new_machine()
         self._identity = identity

@@ -55,6 +55,7 @@ _FROM_PEER: dict[str, Callable[[Any], m.PeerMessage]] = {
         shard=fields.shard(v.shard),
         shards=fields.shards(v.shards),
         comes_back=v.comes_back,
+        training=v.training or 1,
     ),
     "listening": lambda v: m.Listening(endpoints=fields.endpoints(v.endpoints)),
     "heartbeat": fields.heartbeat,
@@ -106,6 +107,7 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
                     shard=message.shard,
                     shards=message.shards,
                     comes_back=message.comes_back,
+                    training=message.training,
                 )
             )
         case m.Listening(endpoints=endpoints):
@@ -241,6 +243,8 @@ _FROM_COORDINATOR: dict[str, Callable[[Any], m.CoordinatorMessage]] = {
         message=fields.text(v.message, fields.MAX_TEXT, "a message"),
         shard_groups=v.shard_groups and fields.shards(v.shard_groups),
         retry=v.retry,
+        training=v.training,
+        last_round=v.last_round,
     ),
     "stop": lambda v: m.StopNotice(message=fields.text(v.message, fields.MAX_TEXT, "a message")),
     "orders": lambda v: fields.parsed(v, Orders.from_json),
@@ -320,7 +324,11 @@ def coordinator_message_to_pb(message: m.CoordinatorMessage) -> pb.CoordinatorMe
         case m.Refused(message=text, shard_groups=groups, retry=retry):
             return pb.CoordinatorMessage(
                 refused=pb.Refused(
-                    message=text[: fields.MAX_TEXT], shard_groups=groups, retry=retry
+                    message=text[: fields.MAX_TEXT],
+                    shard_groups=groups,
+                    retry=retry,
+                    training=message.training,
+                    last_round=message.last_round,
                 )
             )
         case m.StopNotice(message=text):

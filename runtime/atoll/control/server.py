@@ -53,6 +53,7 @@ from atoll.membership.messages import (
     Refused,
     Register,
 )
+from atoll.membership.state import COMPLETE
 from atoll.pace import Pace
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback
@@ -275,6 +276,11 @@ class CoordinatorServer:
 
     def _act(self, action: ServerAction) -> None:
         match action:
+            case Send(stream=number, message=Refused(message=text)) if text == COMPLETE and (
+                running := self._overview.health.still_running
+            ):
+                text = f"the script of {running[0]} has ended a training, and may begin another"
+                self._send(number, Refused(message=text, retry=True, training=1))
             case Send(stream=number, message=message):
                 self._send(number, message)
             case Close(stream=number):

@@ -231,6 +231,8 @@ class Snapshot:
     barred: frozenset[str] = frozenset()  # islands that may not come back by themselves
     max_rates: Mapping[str, float] = field(default_factory=dict)
     """The operators' caps by site, as in `MaxRateOrdered`."""
+    training: int = 1
+    last_rounds: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -256,7 +258,7 @@ class JobEvent:
     """An entry of the job's event log, for operators.
 
     `kind` is joined, left, draining, view, round, parity, state_lost, stopping, revoked, relayed,
-    steered, resuming, outage, or one of `messages.NOTICES`.
+    steered, resuming, outage, training, or one of `messages.NOTICES`.
     """
 
     number: int

@@ -125,6 +125,8 @@ class Register:
     """The number of peers in the island, which equals the job's shard groups."""
     comes_back: bool = False
     """Whether the process was expelled from this job under another peer id."""
+    training: int = 1
+    """The training of the script that the peer has come to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -412,6 +414,10 @@ class Refused:
     """The job's number of shard groups, so that a smaller island can retry; 0 if unknown."""
     retry: bool = False
     """Whether the job is making room for this island, which should register again."""
+    training: int = 0
+    """The job's training, if that is why the peer is refused."""
+    last_round: int = 0
+    """The last round of the peer's training, if that is over; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

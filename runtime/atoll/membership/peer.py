@@ -116,6 +116,7 @@ class PeerMachine:
         shards: int = 1,
         leave_s: float = 30.0,
         max_rate_bytes_per_s: float = 0.0,
+        training: int = 1,
     ) -> None:
         """Creates the machine of a peer that has not connected yet.
 
@@ -155,6 +156,7 @@ class PeerMachine:
             island=island,
             shard=shard,
             shards=shards,
+            training=training,
         )
         self._secret = b""
         self._endpoints: tuple[Endpoint, ...] = ()
@@ -421,7 +423,15 @@ class PeerMachine:
             case Refused(message=text, shard_groups=groups):
                 # A reconnecting peer may be refused while its old stream still looks alive.
                 if not self._secret or self.view.epoch:
-                    self._end(CannotJoin(text, shard_groups=groups, retry=message.retry))
+                    self._end(
+                        CannotJoin(
+                            text,
+                            shard_groups=groups,
+                            retry=message.retry,
+                            training=message.training,
+                            last_round=message.last_round,
+                        )
+                    )
             case StopNotice(message=text):
                 self._send(Leave(reason=Departure.STOPPED))
                 self._end(JobStopped(f"{JOB_STOPPED}: {text}"))

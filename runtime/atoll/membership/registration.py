@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from atoll.membership import trainings
 from atoll.membership.absences import REMOVED
 from atoll.membership.max_rates import send_max_rate
 from atoll.membership.messages import (
@@ -26,7 +27,12 @@ from atoll.membership.view_change import install_message, on_installed
 def register(state: State, stream: int, message: Register) -> None:
     """Handles the first message of a stream, from a new or a reconnecting peer."""
     known = state.peers.get(message.peer)
-    reason = _check_registration(state, message, known)
+    reason = _check_job(state, message)
+    is_new = not (reason or known or message.installed_epoch)
+    if is_new and (refusal := trainings.follow(state, message)):
+        state.close(stream, refusal)
+        return
+    reason = reason or _check_registration(state, message, known)
     if reason:
         state.close(stream, Refused(message=reason, shard_groups=state.shards))
         return
@@ -128,8 +134,8 @@ def _resend_view_change(state: State, peer: Peer) -> None:
         state.send(peer, install_message(state, peer.info.shard))
 
 
-def _check_registration(state: State, message: Register, known: Peer | None) -> str:
-    """Returns why the registration is refused and how to fix it, or "" to accept it."""
+def _check_job(state: State, message: Register) -> str:
+    """Returns why the peer is not one of this job and how to fix it, or ""."""
     job, epoch = state.options.job, state.newest.view.epoch
     if message.protocol_version != PROTOCOL_VERSION:
         return (
@@ -148,6 +154,11 @@ def _check_registration(state: State, message: Register, known: Peer | None) -> 
             f"the peer has installed view {message.installed_epoch}, of which this coordinator "
             "knows nothing: it was started again without its store; start the islands again"
         )
+    return ""
+
+
+def _check_registration(state: State, message: Register, known: Peer | None) -> str:
+    """Returns why the registration is refused and how to fix it, or "" to accept it."""
     if known is not None:
         return _check_reconnect(state, message, known)
     if message.installed_epoch:

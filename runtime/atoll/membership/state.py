@@ -94,6 +94,7 @@ class State:
         self.job.orders, self.job.regrouped = snapshot.orders, snapshot.regrouped
         self.job.barred = set(snapshot.barred)
         self.job.max_rates = dict(snapshot.max_rates)
+        self.job.training, self.job.last_rounds = snapshot.training, snapshot.last_rounds
         self.job.dormant = True
         self.history.names = dict.fromkeys(snapshot.islands)
         self.shards = snapshot.shards
@@ -137,6 +138,8 @@ class State:
             regrouped=self.job.regrouped,
             barred=frozenset(self.job.barred),
             max_rates=dict(self.job.max_rates),
+            training=self.job.training,
+            last_rounds=self.job.last_rounds,
         )
 
     # --- views ------------------------------------------------------------------------------------
@@ -144,6 +147,8 @@ class State:
     @property
     def min_islands(self) -> int:
         """The number of islands that a first view needs. Dismissed islands are not waited for."""
+        if self.job.training > 1 and self.job.regrouped:
+            return 1  # `regrouping.awaits_others` waits, but not for ever.
         if self.job.awaited and self.job.dormant:
             return max(1, len(self.job.awaited - self.job.dismissed))
         gone = len(self.job.dismissed - self.islands.keys())
@@ -336,11 +341,15 @@ class State:
         if self.job.complete or self.members() or self.outgoing():
             return
         self.job.complete = True
+        self.stop_peers(COMPLETE)
+
+    def stop_peers(self, message: str) -> None:
+        """Sends away the peers that wait for a training that has ended."""
         for peer in list(self.peers.values()):
             if peer.stream is not None:
-                self.close(peer.stream, StopNotice(message=COMPLETE))
+                self.close(peer.stream, StopNotice(message=message))
                 peer.stream = None
-            self.depart(peer, Departure.STOPPED, COMPLETE)
+            self.depart(peer, Departure.STOPPED, message)
 
     def expel_all(self, reason: Departure, message: str) -> None:
         """Ends this run of the job. The next view begins from a checkpoint."""

@@ -147,6 +147,10 @@ class TrustState:
 class JobPhase:
     """The job's life cycle and operators' orders. Owners: `coordinator`, `orders`."""
 
+    training: int = 1
+    """The training of the script that the job is in. The next one gets a new `JobPhase`."""
+    last_rounds: tuple[tuple[int, int], ...] = ()
+    """The earlier trainings, each with its last round."""
     trained: bool = False
     """Whether a round has committed."""
     complete: bool = False

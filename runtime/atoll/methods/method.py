@@ -218,6 +218,7 @@ class Method:
 
         def __new__(cls, session=None, *arguments, **options):
             """Makes one method for each shard group, if the process is part of a small island."""
+            getattr(session, "before_method", bool)()
             if not hasattr(session, "siblings"):
                 return super().__new__(cls)
             from atoll.rounds.island.small_island import SmallIslandMethod

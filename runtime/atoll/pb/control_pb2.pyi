@@ -142,7 +142,7 @@ class ChannelStart(_message.Message):
     def __init__(self, channel: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Register(_message.Message):
-    __slots__ = ("protocol_version", "software_version", "job", "peer_id", "island", "installed_epoch", "shard", "shards", "comes_back")
+    __slots__ = ("protocol_version", "software_version", "job", "peer_id", "island", "installed_epoch", "shard", "shards", "comes_back", "training")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class Register(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     COMES_BACK_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     software_version: str
     job: str
@@ -161,7 +162,8 @@ class Register(_message.Message):
     shard: int
     shards: int
     comes_back: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., software_version: _Optional[str] = ..., job: _Optional[str] = ..., peer_id: _Optional[bytes] = ..., island: _Optional[str] = ..., installed_epoch: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., comes_back: bool = ...) -> None: ...
+    training: int
+    def __init__(self, protocol_version: _Optional[int] = ..., software_version: _Optional[str] = ..., job: _Optional[str] = ..., peer_id: _Optional[bytes] = ..., island: _Optional[str] = ..., installed_epoch: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., comes_back: bool = ..., training: _Optional[int] = ...) -> None: ...
 
 class Listening(_message.Message):
     __slots__ = ("endpoints",)
@@ -496,14 +498,18 @@ class Expelled(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ..., message: _Optional[str] = ...) -> None: ...
 
 class Refused(_message.Message):
-    __slots__ = ("message", "shard_groups", "retry")
+    __slots__ = ("message", "shard_groups", "retry", "training", "last_round")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARD_GROUPS_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    LAST_ROUND_FIELD_NUMBER: _ClassVar[int]
     message: str
     shard_groups: int
     retry: bool
-    def __init__(self, message: _Optional[str] = ..., shard_groups: _Optional[int] = ..., retry: bool = ...) -> None: ...
+    training: int
+    last_round: int
+    def __init__(self, message: _Optional[str] = ..., shard_groups: _Optional[int] = ..., retry: bool = ..., training: _Optional[int] = ..., last_round: _Optional[int] = ...) -> None: ...
 
 class StopNotice(_message.Message):
     __slots__ = ("message",)

@@ -98,6 +98,7 @@ class FaultTolerantDDP(torch.nn.Module):
             TensorError: A parameter is not fp32, bf16 or fp16.
         """
         super().__init__()
+        session.before_method()
         combining.check(batch, replicas=replicas, micro_batches=micro_batches)
         if batch == "fixed" and session.shards > 1:
             raise errors.MisuseError(

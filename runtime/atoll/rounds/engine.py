@@ -62,6 +62,11 @@ if TYPE_CHECKING:
     from atoll.rounds.timing.scheduling import Schedule
     from atoll.session.host import MethodHost
 
+_RELEASED = (
+    "this method's training has ended, because its session was closed or got another method; to "
+    "train several models at once, give one method a torch.nn.ModuleDict of them"
+)
+
 
 class Rounds:
     """Runs the rounds of one method in one process."""
@@ -142,6 +147,7 @@ class Rounds:
         self.stood_in = 0
         self._finished_at = 0  # this process's steps at the last `finish`
         self._answer: Answer | None = None
+        self._is_released = False
         schedule.open(self)
 
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
@@ -202,6 +208,8 @@ class Rounds:
 
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
+        if self._is_released:
+            raise errors.SessionClosed(_RELEASED)
         self.just_synced, self._synced_between_steps = self._synced_between_steps, False
         self.tally.step(loss)
         steps, stopwatch = self.tally.steps, self.pilot.stopwatch
@@ -395,6 +403,11 @@ class Rounds:
             self.schedule.finish()
         self.exchange.finish()
         self.session.save()
+
+    def release(self) -> None:
+        """Ends the method with its session. Another may get its model and its optimizer."""
+        self._is_released = True
+        self.helm.rate.release()
 
     def _halt(self) -> None:
         """Absorbs the ops in flight and starts a checkpoint. No op starts until the next step."""

@@ -1,6 +1,8 @@
 """A session connects one process to a job. `atoll.join()` creates one; start at `session.py`.
 
     session             `join`, and `Session`: training state, data and shutdown
+    opening, trainings  registration, and the script's trainings in turn
+    draws               the island's own random numbers
     connection          its base class: the view, ops and reports
     host                the interface between a session and a training method
     data_calls          `Session.batches`

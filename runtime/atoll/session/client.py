@@ -262,6 +262,7 @@ def make_client(
         software_version=__version__,
         probes=settings.probe,
         leave_s=settings.leave_s,
+        training=settings.training or 1,
         identity=identity,
         steps=steps,
         activity=activity,

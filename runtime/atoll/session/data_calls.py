@@ -17,6 +17,7 @@ from atoll import errors
 from atoll.activity import WORK_LIMIT_S
 from atoll.data.agreement import check_arguments, first_value, gather_of
 from atoll.data.batches import Batches, Cursor, Limits, Source, arguments_of, check_plan, iterate
+from atoll.data.content import difference
 from atoll.data.loading import Loader
 from atoll.data.peer_plans import fetch_content, fetch_plan, fetch_stream_plans
 from atoll.data.plan import Plan
@@ -38,7 +39,9 @@ if TYPE_CHECKING:
     from atoll.collectives.in_flight import Collectives
     from atoll.config import SessionSettings
     from atoll.session.comeback import Comeback
+    from atoll.session.draws import Draws
     from atoll.session.progress import AttachedMethod
+    from atoll.session.trainings import Training
 
 logger = logging.getLogger(__name__)
 
@@ -48,9 +51,15 @@ comparison. All islands wait for the slowest at the end of the first round anywa
 
 _POLL_INTERVAL_S = 0.02
 
+_MOST_EMPTY_LOOPS = 100_000
+"""A script with more loops in a training that is over waits for progress, which cannot come."""
+
 
 class DataHost(StreamSession, SiteSession, Protocol):
     """The part of `Session` that data loading uses."""
+
+    draws: Draws
+    training: Training
 
     @property
     def shard(self) -> int: ...
@@ -133,6 +142,7 @@ class DataCalls:
         self._sites = SiteBatches(session)
         self._has_left = False
         self._ended = _Loop(Limits(), {})
+        self._loops = 0
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
@@ -157,12 +167,16 @@ class DataCalls:
             _Loop(request.limits, plan).check_after(self._ended)
             limits = self._cursor.limits(request.limits)
             self._announce(limits)
-            return loop(limits)
+            self._loops += 1
+            return _drawing(self._session.draws, loop(limits), f"loop {self._loops}")
 
         def loop(limits: Limits) -> Iterator[Any]:
             activity = self._session.collectives.activity
             activity.trains()
             began = method.steps_taken
+            if self._session.training.is_over:
+                self._pass_through(method, request.dataset, steering)
+                return
             yield from run(steering, limits)
             before, self._ended = self._ended, _Loop(limits, plan, method.steps_taken > began)
             if self._ended.is_skipped_after(before) and not (self._has_left or self._session.shard):
@@ -178,6 +192,28 @@ class DataCalls:
     def close(self) -> None:
         """Stops reading streams."""
         self._streams.close()
+
+    def _pass_through(self, method: AttachedMethod, data: object, steering: Steering) -> None:
+        """Stands in for a loop of a training that is over. Raises MismatchError."""
+        training, ledger = self._session.training, method.ledger
+        if self._loops > _MOST_EMPTY_LOOPS:
+            raise errors.MisuseError(
+                f"training {training.number} is over, but the script keeps asking for its batches; "
+                "leave its loop when session.batches gives none"
+            )
+        # A later loop may be another phase, and a site with private data may be new.
+        is_shared = ledger.roster is None or len(ledger.roster.sites) == 1
+        if self._loops > 1 or steering.kind == "private" or not is_shared:
+            return
+        stream = sources_of(data) if steering.content is None else None
+        own = steering.content or self._same.read(data, stream and stream[0])
+        stored = ledger.roster.sites[0].data.content if ledger.roster else ledger.content
+        if field := difference(own, stored):
+            raise errors.MismatchError(
+                f"the script is in its training {training.number}, which the job has finished with "
+                f"other data ({field} has other values); if the script skips finished trainings, "
+                'give each its number, as in atoll.join({"training": fold + 1})'
+            )
 
     def _plan(
         self, method: AttachedMethod, request: DataRequest, part: DataRank
@@ -302,6 +338,17 @@ class DataCalls:
     def _leave(self) -> None:
         self._has_left = True
         self._leave_view()
+
+
+def _drawing(draws: Draws, batches: Iterator[Any], place: str) -> Iterator[Any]:
+    """Loads the batches, and runs the loop's body, with the island's own random numbers."""
+    try:
+        draws.enter()
+        for batch in batches:
+            yield batch
+            draws.enter()
+    finally:
+        draws.leave(place)
 
 
 def _steering_of(private: object) -> Steering:

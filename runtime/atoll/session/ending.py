@@ -187,6 +187,7 @@ class Ending:
             status,
             island=self._island,
             shard=self._settings.shard,
+            training=self._settings.training or 1,
             is_elastic=self._is_elastic,
             is_busy=status.is_busy or awaits_own,
             orders=self._orders,

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from atoll.membership.messages import PeerId, View
     from atoll.membership.steering import CourseNews, Orders
     from atoll.session.comeback import Comeback
+    from atoll.session.draws import Draws
     from atoll.session.progress import AttachedMethod, Progress
     from atoll.session.siblings import Sibling
     from atoll.state.sync import SharedState
@@ -46,6 +47,8 @@ class MethodHost(Protocol):
     def shards(self) -> int: ...
     @property
     def sibling(self) -> Sibling: ...
+    @property
+    def draws(self) -> Draws: ...
     @property
     def view(self) -> View: ...
     @property

@@ -22,14 +22,17 @@ from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
 from atoll.membership.messages import CAN_REGROUP, MAX_NOTICE, MAY_REGROUP, Departure
 from atoll.session.comeback import Comeback
-from atoll.session.connection import Connection, island_name
+from atoll.session.connection import Connection
 from atoll.session.data_calls import DataCalls, DataRequest
+from atoll.session.draws import Draws
 from atoll.session.ending import Ending
 from atoll.session.floor import Floor
 from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, is_success
+from atoll.session.opening import open_session
 from atoll.session.progress import AttachedMethod, MethodState
 from atoll.session.siblings import Sibling
 from atoll.session.torchrun import as_island
+from atoll.session.trainings import Training, next_training
 from atoll.state.holders import HolderTracker
 from atoll.state.sync import SharedState, StateSync
 
@@ -52,11 +55,11 @@ logger = logging.getLogger(__name__)
 _SAVING_IN_VIEW_S = 60.0
 """A finished island stays in the view this long to store its last round. Others may be waiting."""
 
-_REGISTER_AGAIN_S = 0.5
-
 
 def join(settings: Mapping[str, object] | None = None) -> Session:
     """Joins the job named by the environment, or starts a standalone job if none is named.
+
+    After a session that has trained, it joins the script's next training (docs/trainings.md).
 
     Args:
         settings: Overrides of `SessionSettings`, by name. `atoll run` supplies the required
@@ -71,26 +74,8 @@ def join(settings: Mapping[str, object] | None = None) -> Session:
         raise errors.ConfigError(
             "GRPC_ENABLE_FORK_SUPPORT is set: forked data loaders would hang; unset it"
         )
-    from atoll.session.small_island import SmallIslandSession
-
     resolved = as_island(session_settings(dict(settings or {})), settings or {}, os.environ)
-    groups = resolved.shard_groups or resolved.shards
-    deadline_s = time.monotonic() + resolved.form_timeout_s
-    while True:
-        try:
-            if groups > resolved.shards and resolved.coordinator is not None:
-                named = replace(resolved, island=island_name(resolved))
-                return cast("Session", SmallIslandSession(named, groups))
-            session = Session(resolved)
-            session._start()
-            return session
-        except errors.CannotJoin as refusal:
-            if refusal.retry and time.monotonic() < deadline_s:
-                time.sleep(_REGISTER_AGAIN_S)
-            elif refusal.shard_groups > groups and not resolved.shard_groups:
-                groups = refusal.shard_groups
-            else:
-                raise
+    return open_session(next_training(resolved, settings or {}))
 
 
 class Session(Connection):
@@ -100,8 +85,17 @@ class Session(Connection):
     collective. Thread: the user's, unless a method states otherwise.
     """
 
-    def __init__(self, settings: SessionSettings, sibling: Sibling | None = None) -> None:
+    def __init__(
+        self,
+        settings: SessionSettings,
+        sibling: Sibling | None = None,
+        training: Training | None = None,
+    ) -> None:
         self._pid = os.getpid()
+        self.training = training or Training(given=settings)
+        """The script's training that this session is for. Used by training methods."""
+        self.draws = Draws()
+        """Switches the random generators to this island's numbers. Used by training methods."""
         self._method: AttachedMethod | None = None
         super().__init__(
             settings, sibling, steps=lambda: 0 if self._method is None else self._method.steps_taken
@@ -113,6 +107,7 @@ class Session(Connection):
         self._checkpoints = IslandCheckpoints(
             settings, self._client.membership, self._ending, self.activity, self._reporter
         )
+        self._checkpoints.only_reads = self.training.is_over
         least = 1 if settings.coordinator is None else settings.min_members
         self._floor = Floor(least, self._client, self.activity)
         self._state: StateSync | None = None
@@ -121,6 +116,11 @@ class Session(Connection):
         self._sigterm: SigtermNotice | None = None
 
     # --- methods and data -------------------------------------------------------------------------
+
+    def before_method(self) -> None:
+        """Begins the script's next training if this session's has trained. Used by methods."""
+        if self._close_trained():
+            open_session(self.training.following(), into=self)
 
     def attach(
         self,
@@ -169,7 +169,15 @@ class Session(Connection):
         MismatchError if it is incompatible.
         """
         self._checkpoints.begin(self._close_at_exit)
-        is_restored = self._checkpoints.restore_own(saved, self.peer_id.hex())
+        method, is_over = self._method, self.training.is_over
+        if is_over and self.shard == 0:
+            self.training.tell_restored(saved.round, saved.counts)
+        if self.sibling.is_first and (self.settings.coordinator is not None or is_over):
+            name = self.settings.island or f"rank {self.rank}"  # The default has a process id.
+            self.draws.begin(name, lambda: saved.round)
+        has_loops = method is not None and bool(method.ledger.plan or method.stream.is_open)
+        with self.draws.restoring(has_loops=has_loops):
+            is_restored = self._checkpoints.restore_own(saved, self.peer_id.hex())
         self.activity.trains()
         return is_restored
 
@@ -197,6 +205,7 @@ class Session(Connection):
     def between_steps(self) -> None:
         """Lets a checkpoint take the inner optimizer's state, and waits while the job is below
         `min_members`. Used by training methods."""
+        self.draws.enter()
         self._checkpoints.between_steps()
         self._floor.wait(
             save=lambda: self._checkpoints.save(is_interrupted=True),
@@ -208,7 +217,8 @@ class Session(Connection):
 
         Call it in all processes at the same point. `batches`, a method's `finish` and `close` do.
         """
-        self._checkpoints.save()
+        with self.draws.own():
+            self._checkpoints.save()
 
     def batches(
         self,
@@ -488,6 +498,15 @@ class Session(Connection):
         self.progress.began_s = time.monotonic()
         self.report(phase="training")
 
+    def _close_trained(self) -> bool:
+        """Closes the session if its method has trained, and returns whether it has."""
+        method = self._method
+        if method is None or self._closed:
+            return False
+        if has_trained := bool(method.steps_taken or method.round or self.training.is_over):
+            self.close()
+        return has_trained
+
     def _close_at_exit(self, error: BaseException | None) -> None:
         self._close(Departure.DRAINED if self.leaving else Departure.CRASHED, error=error)
 
@@ -499,13 +518,17 @@ class Session(Connection):
         self._closed = True
         self._data.close()
         try:
-            with self.activity.working("saving a checkpoint", math.inf):
+            with self.activity.working("saving a checkpoint", math.inf), self.draws.own():
                 self._store_and_leave(reason, timeout_s, error)
         finally:
             failure = self._ending.close()
             if self._sigterm is not None:
                 self._sigterm.close()
             self._disconnect()
+            self.draws.end()
+            if self._has_state or self._method is not None:
+                self.training.end(error or self._client.membership().ended, has_left=self.leaving)
+                getattr(self._method, "release", bool)()
         if failure is not None:
             raise failure
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from atoll.config import SessionSettings
     from atoll.data.batches import Limits
     from atoll.session.progress import AttachedMethod
+    from atoll.session.trainings import Training
 
 _MIRRORED_OPS = {"all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast"}
 _MIRRORED_OPS |= {"start_barrier", "exchange", "send", "recv"}
@@ -38,7 +39,7 @@ island have run it."""
 class SmallIslandSession:
     """A replacement for `Session` that delegates undefined attributes to the first sibling."""
 
-    def __init__(self, settings: SessionSettings, groups: int) -> None:
+    def __init__(self, settings: SessionSettings, groups: int, training: Training) -> None:
         """Joins a job of `groups` shard groups. Raises the same errors as `atoll.join`."""
         self.settings, self.shard, self.shards = settings, settings.shard, settings.shards
         served = groups_of(self.shard, self.shards, groups)
@@ -54,7 +55,9 @@ class SmallIslandSession:
                 sibling = Sibling(
                     process=self.shard, processes=self.shards, index=index, threads=self.threads
                 )
-                session = Session(_sibling_settings(settings, served, index, groups), sibling)
+                session = Session(
+                    _sibling_settings(settings, served, index, groups), sibling, training
+                )
                 session._start()
                 self.siblings.append(session)
         except errors.AtollError:
@@ -68,7 +71,8 @@ class SmallIslandSession:
 
     # --- methods and data -------------------------------------------------------------------------
 
-    batches = Session.batches
+    batches, before_method = Session.batches, Session.before_method
+    _close_trained = Session._close_trained
 
     def attach(self, method: AttachedMethod, state: object = None, saved: object = None) -> None:
         """Sets the method that `batches` feeds. Each sibling must have attached its part of it."""

@@ -32,6 +32,8 @@ def to_json(snapshot: Snapshot) -> str:
             "state_epoch": snapshot.state_epoch,
             "trained": snapshot.trained,
             "complete": snapshot.complete,
+            "training": snapshot.training,
+            "last_rounds": snapshot.last_rounds,
             "islands": list(snapshot.islands),
             "shards": snapshot.shards,
             "ends": [_encode_end(end) for end in snapshot.ends],
@@ -94,6 +96,8 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
         state_epoch=int(data["state_epoch"]),
         trained=bool(data.get("trained", False)),  # absent in older stores
         complete=bool(data["complete"]),
+        training=int(data.get("training", 1)),
+        last_rounds=tuple((int(at), int(last)) for at, last in data.get("last_rounds", ())),
         peers=tuple(_decode_info(info) for info in data["peers"]),
         islands=tuple(str(name) for name in data.get("islands", ())),
         shards=int(data.get("shards", 1)),

@@ -240,7 +240,8 @@ class AtollCallback(TrainerCallback):
             folder.mkdir(parents=True, exist_ok=True)
             torch.save(self.rounds.state(tensors=True), _state_file(trainer, folder))
             trainer.accelerator.wait_for_everyone()
-        save(model, trial)
+        with self.rounds.session.draws.own():
+            save(model, trial)
 
     # --- the job's clock in the trainer -----------------------------------------------------------
 

@@ -172,6 +172,7 @@ class TrainerRounds:
                 self._begin_unfed(data)
             else:
                 self._begin_fed(data, epochs, max_steps)
+                self._session.draws.leave(f"pass {self.epoch}")
         except BaseException as error:
             self.end(model, error)
             raise
@@ -260,7 +261,11 @@ class TrainerRounds:
         self._epochs, self._max_steps = None, self._planned or None
         self._leaves = LeaveDecision(self.session)
         self.session._announce(Limits(rounds=self._rounds, steps=self._max_steps))
-        self._round_ended()
+        self.session.draws.enter()
+        if self.session.training.is_over:
+            self._finish()
+        else:
+            self._round_ended()
 
     def seed(self, base: int) -> int:
         """Derives a seed for a trainer's own loader, which differs by island and by first round."""
@@ -330,13 +335,14 @@ class TrainerRounds:
 
     def batches(self) -> Iterator[Any]:
         """Yields this process's remaining batches of the pass `epoch`."""
-        epoch = self.epoch
+        epoch, draws = self.epoch, self.session.draws
         if hasattr(self._dataset, "set_epoch"):
             self._dataset.set_epoch(epoch)
         while not self.over and self.epoch == epoch:
             batch = self._draw()
             if not isinstance(batch, RoundBegins):
                 yield batch
+        draws.leave(f"pass {self.epoch}")  # A hook may now draw the next pass's data.
 
     def step(self, loss: torch.Tensor | None) -> bool:
         """Counts an optimizer step with its scalar loss. Returns whether to continue training.

@@ -77,6 +77,7 @@ class Health:
         self._refused: dict[str, tuple[int, int, Incident | None]] = {}
         """For each island: its round, its count of refused contributions, and when they began."""
         self._troubles: dict[str, float] = {}
+        self._finishers: set[str] = set()
         self._learning = Learning()
         self._lines = Lines()
         self.figures: Figures = {}
@@ -153,6 +154,11 @@ class Health:
                 self._on_left(event, unix_s)
             case "joined":
                 self._on_joined(event)
+            case "training":
+                self._learning, self._stored_round, self._lost_from = Learning(), 0, None
+                self._facts = replace(self._facts, round=0, rounds_due=0)
+                for kept in (self._rounds, self._incidents, self._refused, self._finishers):
+                    kept.clear()
             case "resuming":
                 self._rounds.clear()
                 self._gone.clear()
@@ -209,6 +215,12 @@ class Health:
         ]
         ended.sort(key=lambda island: -island.ended_s)
         return list(dict.fromkeys([*self._facts.gone, *(island.name for island in ended)]))
+
+    @property
+    def still_running(self) -> list[str]:
+        """The islands that have finished the training, and whose scripts go on."""
+        known = (self.supervised.get(name) for name in self._finishers)
+        return [island.name for island in known if island and island.state == "running"]
 
     def dismiss(self, island: str) -> bool:
         """Stops waiting for a lost island. Returns whether it was lost."""
@@ -279,6 +291,8 @@ class Health:
         return statistics.median(durations) if durations else None
 
     def _on_left(self, event: JobEvent, unix_s: float) -> None:
+        if event.departure is Departure.FINISHED:
+            self._finishers.add(event.island)
         if event.departure not in LOST:
             self._gone.pop(event.island, None)
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 from atoll import rotation
@@ -15,22 +16,25 @@ from atoll.rounds.course.state import RoundPlan
 logger = logging.getLogger(__name__)
 
 NAMES = ("sync_every", "delay_steps", "codec", "outer_lr", "outer_momentum", "inner_gain")
+DRAWS_APART = "draws_apart"
+"""Marks the rounds of an island with its own random numbers. Older releases gave all the same."""
 
 
-def append(folder: Path, island: str, plans: list[RoundPlan]) -> None:
+def append(folder: Path, island: str, plans: list[RoundPlan], *, draws_apart: bool) -> None:
     """Adds a line for each round to the island's file. A full disk does not end training."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        text = "".join(json.dumps({"round": one.round, **one.changed}) + "\n" for one in plans)
+        apart = {DRAWS_APART: True} if draws_apart else {}
+        text = "".join(json.dumps({"round": one.round, **one.changed, **apart}) + "\n" for one in plans)
         rotation.append(folder / f"decisions-{quote(island, safe='')}.jsonl", text.encode())
     except OSError as error:
         logger.debug("a decision is not recorded: %s", error)
 
 
-def read(path: Path) -> dict[int, Settings]:
+def read(path: Path) -> dict[int, dict[str, Any]]:
     """Returns the settings by round, from a file or all of a folder's. Raises MisuseError."""
-    found: dict[int, Settings] = {}
-    distinct: dict[str, Settings] = {}  # A month has millions of rounds, and far fewer settings.
+    found: dict[int, dict[str, Any]] = {}
+    distinct: dict[str, dict[str, Any]] = {}  # A month has millions of rounds, but few settings.
     for file in rotation.matching(path, "decisions-*.jsonl") if path.is_dir() else [path]:
         try:
             texts = (data.decode("utf-8-sig") for _, data in rotation.lines(file))

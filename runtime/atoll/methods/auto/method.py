@@ -113,12 +113,14 @@ class Auto(Method):
             raise MisuseError(f"fragments must be a whole number from 1 to 16, not {fragments!r}")
         is_cut = (fragments or 1) > 1
         check_options(budget=budget, sync_every=sync_every, fragments=is_cut, quorum=quorum)
+        replayed = {} if replay is None else decisions.read(Path(replay))
+        marks = [one.pop(decisions.DRAWS_APART, False) for one in replayed.values()]
         policy = AutoPolicy(
             given=given,
             budget=budget,
             is_normalized=is_normalized(inner),
             has_quorum=quorum is not None,
-            replayed={} if replay is None else decisions.read(Path(replay)),
+            replayed=replayed,
         )
         schedule: Schedule
         if quorum is None:
@@ -161,6 +163,8 @@ class Auto(Method):
         self._recorded = -1
         self._told: tuple[int, float, object] = (0, math.inf, None)  # round, steps, the rest
         super().__init__(rounds, keep=keep, resume_from=resume_from)
+        if marks and not any(marks):
+            session.draws.are_apart = False
 
     @property
     def choice(self) -> str:
@@ -182,7 +186,8 @@ class Auto(Method):
         if session.shard == 0 and (new := [one for one in plans if one.round > self._recorded]):
             self._recorded = new[-1].round
             if session.settings.log_dir is not None:
-                decisions.append(session.settings.log_dir, session.island, new)
+                apart = session.draws.are_apart
+                decisions.append(session.settings.log_dir, session.island, new, draws_apart=apart)
             self._tell()
 
     def _tell(self) -> None:

@@ -73,6 +73,10 @@ class RateScale(Adjustable):
         self._gain = changed.get("inner_gain")
         self._hook()
 
+    def release(self) -> None:
+        """Leaves the optimizers' steps as they would be without a method."""
+        self._scale, self._gain, self._ramped = 1.0, None, {}
+
     def ramp_fresh(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Begins a ramp for those that have no moments, neither now nor at their next step."""
         if self._gain is not None:

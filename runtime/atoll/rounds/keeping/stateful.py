@@ -225,6 +225,13 @@ def stateful_of(name: object, obj: Any) -> Stateful:
     )
 
 
+def reseed(generator: object, stream: str, *, upper: int) -> None:
+    """Seeds a generator by its state and a stream's name. The seed's upper 31 bits are given."""
+    adapter = stateful_of("generator", generator)
+    assert isinstance(adapter, _Generator)
+    adapter.reseed(upper << 32 | _seed_of(adapter.state(), stream) & 0xFFFFFFFF)
+
+
 def _seed_of(state: Any, stream: str) -> int:
     """Derives a 63-bit seed from a generator's state and the stream's name."""
     import torch

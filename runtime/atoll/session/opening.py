@@ -1,0 +1,74 @@
+"""Opens the session of a training, and follows the coordinator's refusals until it has one."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from atoll import errors
+from atoll.session.connection import island_name
+
+if TYPE_CHECKING:
+    from atoll.session.session import Session
+    from atoll.session.trainings import Training
+
+logger = logging.getLogger(__name__)
+
+_REGISTER_AGAIN_S = 0.5
+_TELL_AFTER_S = 10.0
+
+
+def open_session(training: Training, into: Session | None = None) -> Session:
+    """Returns a started session. Raises the errors of `atoll.join`.
+
+    The closed session `into` becomes the new one, because the script goes on with that object.
+    """
+    groups = training.given.shard_groups or training.given.shards
+    began_s = time.monotonic()
+    deadline_s, tell_s = began_s + training.given.form_timeout_s, began_s + _TELL_AFTER_S
+    while True:
+        try:
+            session = _started(training, groups, into)
+            training.script.close_trained = session._close_trained
+            return session
+        except errors.CannotJoin as refusal:
+            now_s = time.monotonic()
+            if refusal.retry and (refusal.training or now_s < deadline_s):
+                if refusal.training and now_s > tell_s:  # It ends when their islands do.
+                    logger.warning("training %d waits, because %s", training.number, refusal)
+                    tell_s = now_s + 4 * (now_s - began_s)
+                time.sleep(min(_REGISTER_AGAIN_S, 0.05 + now_s - began_s))
+            elif refusal.training > training.number:
+                training = replace(training, is_over=True, last_round=refusal.last_round)
+            elif refusal.shard_groups > groups and not training.given.shard_groups:
+                groups = refusal.shard_groups
+            else:
+                raise
+
+
+def _started(training: Training, groups: int, into: Session | None) -> Session:
+    from atoll.session.session import Session
+    from atoll.session.small_island import SmallIslandSession
+
+    settings = training.settings
+    if training.number > 1 and settings.log_dir is not None:
+        with contextlib.suppress(OSError):  # The journal reports it.
+            settings.log_dir.mkdir(exist_ok=True)
+    if groups > settings.shards and settings.coordinator is not None:
+        named = replace(settings, island=island_name(settings))
+        return _made(SmallIslandSession, into, named, groups, training)
+    session = _made(Session, into, settings, None, training)
+    session._start()
+    return session
+
+
+def _made(kind: Any, into: Any, *arguments: object) -> Session:
+    if into is None:
+        return cast("Session", kind(*arguments))
+    vars(into).clear()
+    into.__class__ = kind
+    kind.__init__(into, *arguments)
+    return cast("Session", into)

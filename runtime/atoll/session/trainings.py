@@ -1,0 +1,147 @@
+"""Counts the trainings of a script, and gives each its own checkpoints and journal.
+
+A restarted island runs its script from the top, so the count tells which training it has come to.
+It passes through those that are over in a session without a coordinator, which loads the training's
+last checkpoint, gives no batches and stores nothing. See `atoll.membership.trainings`.
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+
+from atoll import errors
+from atoll.checkpoint.folders import join_url, training_folder
+from atoll.checkpoint.storage import open_storage
+from atoll.config import SessionSettings
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Script:
+    """What a process has done in one job."""
+
+    ended: int = 0
+    """The number of the last training that it has ended."""
+    has_left: bool = False
+    close_trained: Callable[[], object] = bool
+    """Closes the last session if it has trained."""
+    first_users: dict[str, int] = field(default_factory=dict)
+    """Maps each location to the first training that was given it."""
+
+
+_scripts: dict[tuple[object, ...], _Script] = {}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """One training of a script.
+
+    Attributes:
+        given: The settings that the script and its environment have given.
+        last_round: The job's last round of a training that `is_over`; 0 if unknown.
+    """
+
+    given: SessionSettings
+    number: int = 1
+    script: _Script = field(default_factory=_Script)
+    is_over: bool = False
+    last_round: int = 0
+
+    @property
+    def settings(self) -> SessionSettings:
+        """The settings of its session."""
+        given = self.given
+        own = replace(
+            given,
+            training=self.number,
+            checkpoint_url=self._below(given.checkpoint_url),
+            checkpoint_folder=self._below(given.checkpoint_folder),
+        )
+        if self.number > 1:  # The first training's method may still use the held memory.
+            log_dir = given.log_dir and given.log_dir / training_folder(self.number)
+            own = replace(own, log_dir=log_dir, held_state=None)
+        if self.is_over:
+            url = next(iter(own.checkpoint_urls), None)
+            own = replace(own, coordinator=None, checkpoint_url=url, checkpoint_folder=None)
+            own = replace(own, log_dir=None, held_state=None, metrics_port=-1)
+        return own
+
+    def following(self) -> Training:
+        """Returns the next training with the same settings. Raises Drained."""
+        return _numbered(self.given, self.number + 1, self.script)
+
+    def end(self, error: BaseException | None, *, has_left: bool) -> None:
+        """Records that its session has closed. After a fault of the job, a script that joins
+        again means the same training."""
+        self.script.has_left |= has_left
+        self.script.close_trained = bool
+        if not isinstance(error, errors.RuntimeFault | errors.SessionClosed):
+            self.script.ended = self.number
+
+    def tell_restored(self, round_: int, unit: str) -> None:
+        """Says what the model of a training that is over holds."""
+        place = self.settings.checkpoint_url or "a checkpoint folder here"
+        if round_ >= max(1, self.last_round):
+            logger.warning(
+                "training %d is over, so it gives no batches; its model is that of %s %d in %s",
+                *(self.number, unit, round_, place),
+            )
+        else:
+            logger.warning(
+                "training %d is over, and its last checkpoint is not in %s, so its model is %s on "
+                "this island. If the script saves, evaluates or learns from that model, give all "
+                "sites one ATOLL_CHECKPOINT_URL, or copy another site's checkpoints there",
+                *(self.number, place, f"that of {unit} {round_}" if round_ else "NOT TRAINED"),
+            )
+
+    def _below(self, url: str | None) -> str | None:
+        """A location that the script names for this training alone is used as it is."""
+        if url is None:
+            return None
+        is_first = self.script.first_users.setdefault(url, self.number) == self.number
+        is_own = is_first and not self.given.training and url not in _of_environment()
+        return url if is_own else join_url(url, training_folder(self.number))
+
+
+def next_training(settings: SessionSettings, overrides: Mapping[str, object]) -> Training:
+    """Returns the training that a call of `atoll.join` means. Raises Drained.
+
+    Sessions are counted if the environment names their job. A program that names it in `overrides`
+    may open many to one training.
+    """
+    is_named = "coordinator" in overrides or (
+        settings.coordinator is None and "checkpoint_url" in overrides
+    )
+    if is_named or not (settings.coordinator or settings.checkpoint_urls):
+        return Training(given=settings, number=settings.training or 1)
+    job = settings.coordinator or settings.checkpoint_urls
+    script = _scripts.setdefault((os.getpid(), job, settings.island, settings.shard), _Script())
+    script.close_trained()
+    return _numbered(settings, settings.training or script.ended + 1, script)
+
+
+def _numbered(settings: SessionSettings, number: int, script: _Script) -> Training:
+    if script.has_left:
+        raise errors.Drained(f"this island has left the job before training {number}")
+    training = Training(given=settings, number=number, script=script)
+    return replace(training, is_over=_has_next_begun(settings, number))
+
+
+def _has_next_begun(settings: SessionSettings, number: int) -> bool:
+    """A resumed job cannot tell otherwise that a training has stopped before its limit."""
+    for url in settings.checkpoint_urls:
+        with contextlib.suppress(OSError):  # The session reports it.
+            if training_folder(number + 1) in open_storage(url).folders():
+                return True
+    return False
+
+
+def _of_environment() -> set[str | None]:
+    return {os.environ.get(f"ATOLL_CHECKPOINT_{name}", "").strip() for name in ("URL", "FOLDER")}

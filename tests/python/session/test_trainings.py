@@ -1,0 +1,130 @@
+"""Several trainings in one script, under real launchers."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import atoll
+import forked
+import launched
+from atoll.errors import MismatchError
+
+SCRIPT = Path(__file__).with_name("folds_script.py")
+
+
+def notes_in(folder):
+    """Return the last note of each island and fold, and empty the file."""
+    notes = list(map(json.loads, (folder / "notes").read_text().splitlines()))
+    (folder / "notes").unlink()
+    return {(note["island"], note["fold"]): note for note in notes}
+
+
+def ended(job):
+    assert job.process.wait(120) == 0, job.log()[-6000:]
+    return job.log()
+
+
+def test_each_training_survives_a_kill_a_join_and_a_resume(tmp_path, monkeypatch):
+    script = (SCRIPT, tmp_path, "new", "island-1", "island-2")
+    with launched.Job(tmp_path / "a", "--standalone", "--islands=2", *script) as job:
+        job.until(lambda: job.events("training"))
+        address = job.events("listening")[0]["address"]
+        with launched.Job(tmp_path / "b", "--join", address, *script) as joiner:
+            output, joined = ended(job), ended(joiner)
+    notes = notes_in(tmp_path)
+    steady, restarted, late = ([notes[f"island-{n}", k] for k in range(3)] for n in range(3))
+    assert not restarted[0]["noise"]
+    assert restarted[0]["last"] == steady[0]["last"] == steady[1]["first"] != steady[0]["first"]
+    assert "its model is NOT TRAINED on this island" in joined
+    for fold in (1, 2):
+        for key in ("last", "rows", "rate"):
+            assert steady[fold][key] == restarted[fold][key] == late[fold][key]
+    drawn = [number for note in notes.values() for step in note["noise"] for number in step]
+    assert len(set(drawn)) > len(drawn) - 3 > 1000  # Numbers of 24 bits may meet by chance.
+
+    root = tmp_path / "a" / "checkpoints"
+    for fold, place in enumerate((root, root / "training-2", root / "training-3")):
+        assert f"atoll export {place} --to" in output
+        model = tmp_path / f"model-{fold}"
+        done = launched.atoll("export", place, "--plain", "--to", model, imported=forked.TRAINING)
+        assert ("the last is" in done.stdout) == (fold == 0), done.stderr
+        assert load_file(model / "model.safetensors")["weight"].tolist() == steady[fold]["last"]
+    audit = launched.atoll("audit", tmp_path / "a", tmp_path / "b")
+    assert audit.stdout.count("none lost") == 3, audit.stdout + audit.stderr
+
+    monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(root))
+    with launched.Job(
+        tmp_path / "c", "--standalone", "--islands=2", SCRIPT, tmp_path, "new"
+    ) as job:
+        ended(job)
+    for (_, fold), note in notes_in(tmp_path).items():
+        assert (note["noise"], note["last"]) == ([], steady[fold]["last"])
+
+
+def test_a_run_is_repeatable_however_it_opens_its_sessions(tmp_path):
+    runs = []
+    for sessions in ("same", "unclosed"):
+        words = ("--standalone", "--islands=2", SCRIPT, tmp_path, sessions)
+        with launched.Job(tmp_path / sessions, *words) as job:
+            ended(job)
+        runs.append(notes_in(tmp_path))
+        assert runs[-1]["island-0", 2]["last"] == runs[-1]["island-1", 2]["last"]
+    for island in ("island-0", "island-1"):
+        assert runs[0][island, 0]["noise"][:10] == runs[1][island, 0]["noise"][:10]
+
+
+def test_processes_of_an_island_pass_through_together(tmp_path):
+    words = ("--standalone", "--islands=2", "--nproc-per-node=2")
+    with launched.Job(tmp_path / "a", *words, SCRIPT, tmp_path, "same", "island-1") as job:
+        ended(job)
+    lines = map(json.loads, (tmp_path / "notes").read_text().splitlines())
+    first, second = (one for one in lines if (one["island"], one["fold"]) == ("island-1", 2))
+    assert first["noise"] == second["noise"]  # Tensor parallelism needs that.
+    notes = notes_in(tmp_path)
+    assert not notes["island-1", 0]["noise"]
+    assert notes["island-0", 2]["last"] == notes["island-1", 2]["last"]
+
+
+def train(session, data, model=None):
+    model = model or torch.nn.Linear(1, 1)
+    outer = atoll.Auto(session, model, torch.optim.SGD(model.parameters()))
+    for _ in session.batches(data, batch_size=2):
+        outer.step()
+    return outer
+
+
+@pytest.fixture
+def stored(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(tmp_path))
+    monkeypatch.setenv("ATOLL_METRICS_PORT", "-1")
+
+
+def test_a_script_that_skips_a_training_must_number_them(stored, monkeypatch):
+    folds = [list(range(first, first + 8)) for first in range(3)]
+    for data in folds[:2]:
+        with atoll.join() as session:
+            assert train(session, data).steps_taken == 4
+    monkeypatch.setattr("atoll.session.trainings._scripts", {})  # The script starts again.
+    with pytest.raises(MismatchError, match="give each its number"), atoll.join() as session:
+        train(session, folds[2])
+    with atoll.join({"training": 3}) as session:
+        assert train(session, folds[2]).steps_taken == 4
+
+
+def test_a_replaced_method_takes_no_step(stored):
+    with atoll.join() as session:
+        first = train(session, list(range(8)))
+        train(session, list(range(8)))
+        with pytest.raises(atoll.errors.SessionClosed, match="ModuleDict"):
+            first.step()
+
+
+def test_an_island_that_was_asked_to_leave_begins_no_other_training(stored):
+    with atoll.join() as session:
+        train(session, list(range(8)))
+        session.drain("SIGTERM")
+    with pytest.raises(atoll.errors.Drained, match="before training 2"):
+        atoll.join()
