@@ -22,7 +22,7 @@ from atoll.data import ledger as ledgers
 from atoll.data.agreement import AgreedShare, Gather, agree_on_share, local_gather
 from atoll.data.loading import Loader
 from atoll.data.order import order_of, permuted
-from atoll.data.plan import Plan, micro_batches, part
+from atoll.data.plan import Plan, groups_in, micro_batches, part
 from atoll.data.ranks import WHOLE, DataRank
 from atoll.data.sampling import Pass, next_positions, sample_lists
 from atoll.data.tokens import TokenCounter, tokens_of
@@ -425,13 +425,15 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
     plan, turn = plan.scaled(source.island_size), method.turn
     samples = ledgers.count(share.spans)
     even = [part(0, samples, step, share.steps) for step in range(share.steps)]
-    steps = even or list(plan.cut(samples))
+    group = 0 if plan.grown or not plan.group else source.plan.group
+    steps = even if even and not group else list(plan.cut(samples))
     count = source.plan.accumulate  # The job's plan may split a step differently.
-    batches = [batch for step in steps for batch in micro_batches(*step, count, least=rank.count)]
+    cut = [batch for step in steps for batch in _batches_of(step, count, rank, group)]
+    batches, own = [whole for whole, _ in cut], [mine for _, mine in cut]
     cursor.begin(turn)
     method.begin_share(len(steps))
-    remaining = batches[cursor.drawn :]
-    own = [part(*batch, rank.index, rank.count) for batch in remaining]
+    remaining, own = batches[cursor.drawn :], own[cursor.drawn :]
+    source.loader.begin_pass(share.epoch)
     order = order_of(source.loader.dataset, plan.samples)
     if plan.is_reblended:
         from atoll.data.blend import order_for
@@ -465,6 +467,19 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
         if steps:
             cursor.warn_missed_steps()
         method.end_round()
+
+
+def _batches_of(
+    step: ledgers.Span, count: int, rank: DataRank, group: int
+) -> list[tuple[ledgers.Span, ledgers.Span]]:
+    """Returns the island's `count` batches of a step, each with this process's part of it."""
+    ranks = rank.count
+    if group and step[1] - step[0] >= count * ranks:
+        parts = groups_in(*step, count * ranks, group)
+        rows = (parts[at : at + ranks] for at in range(0, len(parts), ranks))
+        return [((row[0][0], row[-1][1]), row[rank.index]) for row in rows]
+    batches = micro_batches(*step, count, least=ranks)
+    return [(batch, part(*batch, rank.index, ranks)) for batch in batches]
 
 
 def sample_at(position: int, *, samples: int, seed: int, epoch: int) -> int:

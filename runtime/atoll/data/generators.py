@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-_KINDS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
+KINDS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 _MAX_OBJECTS = 2000
 _MAX_ITEMS = 64
 """A longer container holds samples, not transforms."""
@@ -61,7 +61,7 @@ def generators_of(data: object) -> Iterator[Any]:
     while waiting and len(seen) < _MAX_OBJECTS:
         if id(one := waiting.popleft()) not in seen:
             seen[id(one)] = one
-            if not isinstance(one, _KINDS):
+            if not isinstance(one, KINDS):
                 waiting.extend(itertools.islice(_parts_of(one), _MAX_ITEMS))
             elif not isinstance(one, random.SystemRandom):
                 yield one

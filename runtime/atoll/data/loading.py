@@ -59,7 +59,8 @@ class _RoundSampler:
 
 
 class Loader:
-    """Loads batches. Worker processes persist across rounds, and restart on use after `close`."""
+    """Loads batches. Worker processes last for a pass as a DataLoader's do, or with the option
+    `persistent_workers` until `close`."""
 
     def __init__(
         self, dataset: Dataset, collate: Collate | None, *, workers: int, options: Mapping[str, Any]
@@ -90,12 +91,19 @@ class Loader:
         self._workers = workers
         self._ahead: tuple[Iterator[list[int]], Iterator[Any]] | None = None
         self._options = dict(options)
+        self._epoch: int | None = None
         self._data_loader = self._make_data_loader() if workers or options else None
         # Like DataLoader, ignore pin_memory when there is no GPU.
         self._pinned = bool(options.get("pin_memory")) and torch.cuda.is_available()
         # A custom collate function may be slow, so it takes the path that can use workers.
         reads_ahead = callable(getattr(dataset, "read_batches", None))
         self._prefetcher: Any = dataset if reads_ahead and collate is None else None
+
+    def begin_pass(self, epoch: int) -> None:
+        """Gives another pass new workers, which copy the data set as it is by then. Idempotent."""
+        if self._epoch not in (None, epoch) and not self._options.get("persistent_workers"):
+            self.close()
+        self._epoch = epoch
 
     def batches(
         self,
@@ -151,11 +159,9 @@ class Loader:
                 f"loader: {', '.join(reserved)} cannot be set, the job decides which samples a "
                 "batch has"
             )
-        options: dict[str, Any] = {
-            "num_workers": workers,
-            "persistent_workers": workers > 0,
-            **self._options,
-        }
+        options: dict[str, Any] = {"num_workers": workers, **self._options}
+        if options["num_workers"]:  # A round is one iteration of the DataLoader.
+            options["persistent_workers"] = True
         sampler: Any = self._sampler
         dataset: Any = self.dataset
         try:

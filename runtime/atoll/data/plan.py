@@ -35,6 +35,9 @@ class Plan:
     """Batches per process and optimizer step."""
     drop_last: bool = False
     """Whether all batches must be full. Leftover samples then carry over to the next pass."""
+    group: int = 0
+    """If not 0, a sampler has put this many positions into each batch, and no batch has positions
+    of two such groups."""
     is_stored: bool = False
     """Whether it comes from a checkpoint, so that the script may still change its batches."""
     blend: str = field(default="", compare=False, repr=False)
@@ -88,6 +91,11 @@ class Plan:
         """
         total_steps = self.steps_in(samples)
         steps = min(steps, total_steps)
+        if self.group and not self.drop_last:
+            # The last step borrows whole groups if it has too few samples for its batches.
+            lacking = self.parts - (samples - steps * self.size) if steps == total_steps - 1 else 0
+            borrowed = -(-max(0, lacking) // self.group) * self.group
+            return min(samples, steps * self.size - borrowed)
         last_two = samples - (total_steps - 2) * self.size
         if not steps or steps < total_steps - 1 or last_two >= 2 * self.size or self.drop_last:
             return steps * self.size
@@ -99,7 +107,7 @@ class Plan:
         This keeps learning-rate schedules in step across islands at the end of a pass. Returns each
         island's sample count, or () if that is impossible or needs single-sample batches.
         """
-        if self.drop_last or not islands:
+        if self.drop_last or self.group or not islands:
             return ()
         each, remainder = divmod(samples, islands)
         largest = each + (remainder > 0)
@@ -122,21 +130,27 @@ class Plan:
         plans = [self.scaled(size) for size in sizes]
         to_assign = min(samples, sum(plan.size * plan.steps for plan in plans))
         # Leave enough for at least one step in the next round.
-        if to_assign < samples and not self.drop_last and samples >= 2 * self.preferred_min_size:
+        is_free = not (self.drop_last or self.group)
+        if to_assign < samples and is_free and samples >= 2 * self.preferred_min_size:
             to_assign = min(to_assign, samples - self.preferred_min_size)
         needed = sum(plan.preferred_min_size for plan in plans)
         while len(plans) > 1 and needed > to_assign:
             needed -= plans.pop().preferred_min_size
         shares, parts = [], sum(plan.parts for plan in plans)
         for plan in plans:
-            shares.append(plan.samples_in_steps(to_assign * plan.parts // parts, plan.steps))
-            to_assign, parts = to_assign - shares[-1], parts - plan.parts
+            fair = to_assign * plan.parts // parts
+            if self.group:
+                steps = min(plan.steps, -(-fair // plan.size))
+                shares.append(plan.samples_in_steps(samples - sum(shares), steps))
+            else:
+                shares.append(plan.samples_in_steps(fair, plan.steps))
+            to_assign, parts = max(0, to_assign - shares[-1]), parts - plan.parts
         return shares + [0] * (len(sizes) - len(shares))
 
     @property
     def preferred_min_size(self) -> int:
         """The size of the smallest step that avoids single-sample batches where possible."""
-        return max(self.min_step_size, min(2 * self.parts, self.size))
+        return self.size if self.group else max(self.min_step_size, min(2 * self.parts, self.size))
 
     def cut(self, samples: int) -> Iterator[tuple[int, int]]:
         """Yields the range [begin, end) of each optimizer step within `samples` samples."""
@@ -155,6 +169,16 @@ def micro_batches(begin: int, end: int, count: int, *, least: int = 1) -> list[t
     """
     distinct = max(1, min(count, (end - begin) // least))
     return [part(begin, end, index % distinct, distinct) for index in range(count)]
+
+
+def groups_in(begin: int, end: int, count: int, group: int) -> list[tuple[int, int]]:
+    """Splits a step of at least `count` samples into `count` batches. They are its groups, of which
+    the largest are halved if there are too few."""
+    batches = [(at, min(at + group, end)) for at in range(begin, end, group)]
+    while len(batches) < count:
+        at = max(range(len(batches)), key=lambda at: batches[at][1] - batches[at][0])
+        batches[at : at + 1] = [part(*batches[at], half, 2) for half in (0, 1)]
+    return batches
 
 
 def part(begin: int, end: int, index: int, parts: int) -> tuple[int, int]:

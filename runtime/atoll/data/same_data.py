@@ -45,9 +45,13 @@ class SameData:
     def read(self, data: object, sources: Sequence[Shards] | None) -> Content:
         """Returns the content that the island's first process sees. `sources` are a stream's."""
         from atoll.data.probing import content_of, content_of_stream
+        from atoll.data.samplers import Ordered, SampledBatches
 
         if data is not self._data:
-            own = content_of(data) if sources is None else content_of_stream(sources)
+            if isinstance(data, Ordered | SampledBatches):
+                own = data.content()
+            else:
+                own = content_of(data) if sources is None else content_of_stream(sources)
             self._data, first = data, first_value(own, self._gather)
             self._contents.append(first)
             if field := difference(own, first):

@@ -143,6 +143,7 @@ class DataCalls:
         self._has_left = False
         self._ended = _Loop(Limits(), {})
         self._loops = 0
+        self._sampled: tuple[object, DataRequest, dict[str, Any]] | None = None
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
@@ -154,6 +155,7 @@ class DataCalls:
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
+        request = self._with_sampler(request)
         arguments, run = self._plan(method, request, part)
         steering = _steering_of(request.private)
         plan = dict(arguments)
@@ -192,6 +194,29 @@ class DataCalls:
     def close(self) -> None:
         """Stops reading streams."""
         self._streams.close()
+
+    def _with_sampler(self, request: DataRequest) -> DataRequest:
+        """Puts a `sampler` or a `batch_sampler` of the loader's options into the data."""
+        options = dict(request.loader)
+        sampler, batches = options.pop("sampler", None), options.pop("batch_sampler", None)
+        if (sampler is None) == (batches is None) or sources_of(request.dataset) is not None:
+            return request  # `Loader` refuses both.
+        from atoll.data.samplers import sampled
+
+        # A sampler may remember its passes, so the loop of each must find the same object.
+        key = (id(request.dataset), id(sampler), id(batches), request.batch_size, request.collate)
+        if self._sampled is None or self._sampled[0] != key:
+            changes = sampled(
+                request.dataset,
+                sampler,
+                batches,
+                batch_size=request.batch_size,
+                drop_last=request.drop_last,
+                collate=request.collate,
+                options={"num_workers": request.num_workers, **options},
+            )
+            self._sampled = key, request, changes
+        return replace(request, **self._sampled[2])
 
     def _pass_through(self, method: AttachedMethod, data: object, steering: Steering) -> None:
         """Stands in for a loop of a training that is over. Raises MismatchError."""
@@ -257,7 +282,10 @@ class DataCalls:
             loader=Loader(data, collate, workers=request.num_workers, options=request.loader),
             cursor=self._cursor,
             plan=replace(
-                plan, samples=len(data), fingerprint=str(getattr(data, "fingerprint", ""))
+                plan,
+                samples=len(data),
+                fingerprint=str(getattr(data, "fingerprint", "")),
+                group=request.batch_size if getattr(data, "keeps_batches", False) is True else 0,
             ),
             part=part,
             island_size=size,

@@ -265,7 +265,8 @@ class Session(Connection):
             collate: Defaults to torch's `default_collate`.
             num_workers: The number of DataLoader workers that prefetch. Samples that were
                 prefetched but never yielded do not count as used. Not supported for streams.
-            loader: Further DataLoader arguments, such as `pin_memory`. Not supported for streams.
+            loader: Further DataLoader arguments, such as `pin_memory`, `sampler` or
+                `batch_sampler`. Not supported for streams.
             private: The data is this site's own, and its length and batch size may differ from the
                 others'. Pass it on all islands; an `atoll.Private` gives options.
 

@@ -96,7 +96,7 @@ class IslandLoader:
         self._overrides, self._loops = Overrides(), 0
         self._loss: torch.Tensor | None = None
         self._resumed: dict[str, Any] | None = None
-        schedules = accelerator._schedulers
+        schedules = self._schedules
         rounds.note_schedules(one.scheduler for one in schedules if one.step_with_optimizer)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
@@ -145,9 +145,16 @@ class IslandLoader:
             raise error
         rounds.end(self._model)
 
+    @property
+    def _schedules(self) -> list[Any]:
+        """The accelerator also keeps those of the script's earlier trainings."""
+        own = (self._optimizer, self._optimizer.optimizer)
+        every = self._accelerator._schedulers
+        return [one for one in every if getattr(one.scheduler, "optimizer", own[0]) in own]
+
     def _begin(self) -> None:
         accelerator, rounds = self._accelerator, self.rounds
-        accumulate, schedules = accelerator.gradient_accumulation_steps, accelerator._schedulers
+        accumulate, schedules = accelerator.gradient_accumulation_steps, self._schedules
         part = data_rank_in(accelerator)
         data = data_of(self._loader, part, accumulate=accumulate, seed=self._seed)
         batches = len(self) if data.length or hasattr(data.dataset, "__len__") else 0

@@ -207,7 +207,7 @@ class AtollCallback(Callback):
         trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
         first_step = self._steps
         if rounds.epoch <= trainer.current_epoch:
-            yield from rounds.batches()
+            yield from rounds.batches(tells_data=False)
         self._is_between_steps = loop.batch_progress.is_last_batch = True
         self._show_progress()
         loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)

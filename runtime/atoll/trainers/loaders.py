@@ -13,22 +13,25 @@ import functools
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils import data as torch_data
 
 from atoll.data import content as contents
-from atoll.data.generators import seeded
-from atoll.data.order import order_of
 from atoll.data.probing import content_of, content_of_stream
 from atoll.data.ranks import WHOLE, DataRank
+from atoll.data.samplers import (
+    Batch,
+    Ordered,
+    SampledBatches,
+    has_one_length,
+    samplers_of,
+    set_epoch,
+    shuffles_all,
+)
 from atoll.data.shards.source import Shards, shards_of
-
-if TYPE_CHECKING:
-    from atoll.data.order import Integers
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context", "timeout")
 
@@ -41,6 +44,10 @@ class TrainerData:
     content: contents.Content
     arguments: Mapping[str, Any] = field(default_factory=dict)
     length: int = 0
+    source: Any = None
+    """The script's map-style data set, if there is one."""
+    ungrouped: Any = None
+    """Takes the place of `dataset` in a job of an older release, which cut a sampler's batches."""
 
 
 def data_of(
@@ -55,18 +62,18 @@ def data_of(
     # Accelerate's loaders read one batch ahead, and communicate.
     plain = getattr(loader, "base_dataloader", loader)
     data = None
-    if type(plain).__iter__.__qualname__.split(".")[0] in ("DataLoader", "StatefulDataLoader"):
+    is_plain = type(plain).__iter__.__qualname__.split(".")[0] in (
+        "DataLoader",
+        "StatefulDataLoader",
+    )
+    if is_plain:
         splits = any(getattr(one, "split_batches", 0) for one in (loader, plain.batch_sampler))
         data = _taken_apart(plain, part, most_batches, splits=splits)
     summaries = gathered(None if data is None else data.content)
     if data is None or any(
         one is None or contents.difference(one, summaries[0]) for one in summaries
     ):
-        length = 0
-        with contextlib.suppress(TypeError, NotImplementedError):
-            length = len(plain)
-        length = min(filter(None, (length, most_batches)), default=0)
-        data = whole_batches(Shards(lambda _: _Batches(plain, most_batches), 1), length)
+        data = _as_batches(plain, most_batches, is_plain=is_plain)
     arguments = {**data.arguments, "accumulate": accumulate, "seed": gathered(seed)[0] % (1 << 31)}
     return replace(data, arguments=arguments)
 
@@ -74,15 +81,12 @@ def data_of(
 def whole_batches(stream: Shards, length: int = 0) -> TrainerData:
     """Describes a stream that gives each process its own batches, as `Batch` objects."""
     arguments = {"batch_size": 1, "collate": lambda one: one[0].value, "data_parallel": WHOLE}
-    content, length = content_of_stream([stream]), min(gathered(length))
+    if isinstance(stream, SampledBatches):
+        arguments["collate"], content = stream.collate, stream.content()
+    else:
+        content = content_of_stream([stream])
+    length = min(gathered(length))
     return TrainerData(dataset=stream, content=content, arguments=arguments, length=length)
-
-
-@dataclass(frozen=True, slots=True)
-class Batch:
-    """Hides a batch from the check that the processes with one data rank read equal samples."""
-
-    value: Any
 
 
 def gathered(value: Any) -> list[Any]:
@@ -95,7 +99,7 @@ def gathered(value: Any) -> list[Any]:
 
 def reseed(loader: Any, seed: int) -> None:
     """Makes a loader that its trainer keeps shuffle by this island's seed."""
-    for sampler in _samplers_of(loader):
+    for sampler in samplers_of(loader):
         if hasattr(sampler, "initial_seed"):  # Accelerate's
             sampler.initial_seed = seed
         elif isinstance(sampler, torch_data.RandomSampler) and sampler.generator is None:
@@ -105,14 +109,29 @@ def reseed(loader: Any, seed: int) -> None:
             sampler.seed = seed if sampler.num_replicas == dist.get_world_size() else sampler.seed
 
 
-def _samplers_of(loader: Any) -> Iterator[Any]:
-    """Yields a loader's batch sampler and the samplers inside it, outermost first."""
-    inner = loader
-    while True:
-        parts = (getattr(inner, name, None) for name in ("batch_sampler", "sampler"))
-        if (inner := next((part for part in parts if part is not None), None)) is None:
-            return
-        yield inner
+def _as_batches(loader: Any, most: int | None, *, is_plain: bool) -> TrainerData:
+    length = 0
+    with contextlib.suppress(TypeError, NotImplementedError):
+        length = len(loader)
+    length = min(filter(None, (length, most)), default=0)
+    if not is_plain or isinstance(loader.dataset, torch_data.IterableDataset):
+        return whole_batches(Shards(lambda _: _Batches(loader, most), 1), length)
+    is_batched = loader.batch_sampler is not None
+    stream = SampledBatches(
+        loader.dataset,
+        loader.batch_sampler if is_batched else loader.sampler,
+        _Collate(loader),
+        options={"num_workers": loader.num_workers, **_options_of(loader)},
+        is_batched=is_batched,
+        most=most,
+    )
+    return replace(whole_batches(stream, length), source=loader.dataset)
+
+
+def _options_of(loader: Any) -> dict[str, Any]:
+    names = (*_WORKER_OPTIONS, "persistent_workers") if loader.num_workers else ()
+    pins = loader.pin_memory and torch.cuda.is_available()
+    return {name: getattr(loader, name) for name in names} | ({"pin_memory": True} if pins else {})
 
 
 def _taken_apart(
@@ -125,7 +144,7 @@ def _taken_apart(
         return None
     size = batches.batch_size // (part.count if splits else 1)
     arguments = {"batch_size": size, "drop_last": batches.drop_last, "data_parallel": part}
-    arguments["collate"] = loader.collate_fn
+    arguments["collate"] = _Collate(loader)
     workers = {name: getattr(loader, name) for name in _WORKER_OPTIONS if loader.num_workers}
     if isinstance(dataset, torch_data.IterableDataset):
         if type(dataset).__name__ == "IterableDatasetShard":
@@ -137,16 +156,23 @@ def _taken_apart(
         data = TrainerData(dataset=stream, content=content, arguments=arguments, length=length)
         return data if content else None
     arguments["num_workers"] = loader.num_workers
-    pins = loader.pin_memory and torch.cuda.is_available()
-    arguments["loader"] = workers | ({"pin_memory": True} if pins else {})
+    arguments["loader"] = _options_of(loader)
     sampler = _for_one_process(batches.sampler, part)
-    if not hasattr(sampler, "__len__"):
+    if not has_one_length(sampler):
         return None
     length = min(len(sampler), most * size * part.count if most else len(sampler))
-    if _shuffles_all(sampler) and length == len(dataset):
-        return TrainerData(dataset=dataset, content=content_of(dataset), arguments=arguments)
+    if shuffles_all(sampler) and length == len(dataset):
+        content = content_of(dataset)
+        return TrainerData(dataset=dataset, content=content, arguments=arguments, source=dataset)
+    keeps = not shuffles_all(sampler)
     ordered = Ordered(dataset, sampler, length)
-    return TrainerData(dataset=ordered, content=ordered.content(), arguments=arguments)
+    return TrainerData(
+        dataset=ordered.in_batches(size, drop_last=batches.drop_last) if keeps else ordered,
+        content=ordered.content(),
+        arguments=arguments,
+        source=dataset,
+        ungrouped=ordered,
+    )
 
 
 def _for_one_process(sampler: Any, part: DataRank) -> Any:
@@ -160,66 +186,24 @@ def _for_one_process(sampler: Any, part: DataRank) -> Any:
     return sampler
 
 
-def _shuffles_all(sampler: Any) -> bool:
-    is_random = type(sampler).__name__ in ("RandomSampler", "SeedableRandomSampler")
-    return is_random and not sampler.replacement and len(sampler) == len(sampler.data_source)
+class _Collate:
+    """Looks up the loader's function for each batch, because a script may replace it."""
 
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
 
-class Ordered:
-    """A data set whose passes are the first `length` indices of a sampler.
+    def __call__(self, samples: Any) -> Any:
+        return self._loader.collate_fn(samples)
 
-    The sampler is seeded by the job, so that all islands draw the same ones.
-    """
-
-    def __init__(self, dataset: Any, sampler: Any, length: int) -> None:
-        self._dataset, self._sampler, self._length = dataset, sampler, length
-        self._is_listed = not (
-            _shuffles_all(sampler) or type(sampler) is torch_data.SequentialSampler
-        )
-        self._drawn: dict[tuple[int, int], Integers] = {}
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in ("fingerprint", "set_epoch", "__getitems__"):
-            raise AttributeError(name)
-        return getattr(self._dataset, name)
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __getitem__(self, index: int) -> Any:
-        return self._dataset[index]
-
-    def content(self) -> contents.Content:
-        if not self._is_listed:
-            return content_of(self._dataset)
-        order = self._draw(0, 0)
-        # A sampler may give each island other samples of one data set with a fingerprint.
-        return content_of(self._dataset, order) or content_of(order)
-
-    def sample_order(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
-        """Implements `SampleOrder`."""
-        if _shuffles_all(self._sampler):
-            return order_of(self._dataset, len(self._sampler))(positions, seed=seed, epoch=epoch)
-        if not self._is_listed:
-            return positions
-        if (seed, epoch) not in self._drawn:  # A pass begins with the last one's leftovers.
-            self._drawn = {key: one for key, one in self._drawn.items() if key[1] >= epoch - 1}
-            self._drawn[seed, epoch] = self._draw(seed, epoch)
-        return self._drawn[seed, epoch][positions]
-
-    def _draw(self, seed: int, epoch: int) -> Integers:
-        _set_epoch([self._sampler], epoch)
-        if isinstance(generator := getattr(self._sampler, "generator", None), torch.Generator):
-            generator.manual_seed(seed + epoch)
-        with seeded(seed + epoch):
-            return np.fromiter(self._sampler, np.int64, self._length)
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, (self._loader.collate_fn,)
 
 
 class _Samples:
     """Reads an IterableDataset, with the loader's workers if it has any."""
 
     def __init__(self, dataset: Any, workers: int, options: Mapping[str, Any]) -> None:
-        self.set_epoch = functools.partial(_set_epoch, [dataset])
+        self.set_epoch = functools.partial(set_epoch, [dataset])
         self._samples: Iterable[Any] = dataset
         if workers:
             self._samples = torch_data.DataLoader(
@@ -238,16 +222,10 @@ class _Batches:
 
     def set_epoch(self, epoch: int) -> None:
         loader = self._loader
-        _set_epoch([loader, getattr(loader, "dataset", None), *_samplers_of(loader)], epoch)
+        set_epoch([loader, getattr(loader, "dataset", None), *samplers_of(loader)], epoch)
 
     def __iter__(self) -> Iterator[Batch]:
         return map(Batch, itertools.islice(self._loader, self._most))
-
-
-def _set_epoch(parts: Iterable[Any], epoch: int) -> None:
-    for part in parts:
-        if hasattr(part, "set_epoch"):
-            part.set_epoch(epoch)
 
 
 def _unchanged(sample: Any) -> Any:

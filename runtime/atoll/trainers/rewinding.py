@@ -12,7 +12,7 @@ import copy
 from collections.abc import Iterator
 from typing import Any
 
-from atoll.trainers.loaders import Batch
+from atoll.data.samplers import Batch
 
 _EVERY = 16
 """The batches between the newest states. Older ones thin out, to four for each doubling of age."""

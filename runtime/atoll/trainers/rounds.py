@@ -14,6 +14,7 @@ import hashlib
 import logging
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
@@ -23,6 +24,7 @@ from atoll import errors
 from atoll.checkpoint.peek import stored_method
 from atoll.data import ledger as ledgers
 from atoll.data.batches import Limits
+from atoll.data.samplers import check_length, set_epoch
 from atoll.data.shards.source import Shards
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
@@ -218,7 +220,10 @@ class TrainerRounds:
         roster = method.ledger.roster
         if self._planned and (roster.steps_before if roster else method.progress.steps):
             epochs = None  # Nobody knows which samples those steps have used.
-        self._dataset, self._epochs = data.dataset, epochs
+        if data.ungrouped and roster and not any(one.data.plan.group for one in roster.sites):
+            data = replace(data, dataset=data.ungrouped)
+        self._data, self._epochs = data, epochs
+        self._length = len(data.dataset) if data.dataset is data.source else None
         self._max_steps = max_steps if epochs else self._planned or None
 
         def read(samples: int | None) -> None:
@@ -333,11 +338,13 @@ class TrainerRounds:
 
     # --- training ---------------------------------------------------------------------------------
 
-    def batches(self) -> Iterator[Any]:
-        """Yields this process's remaining batches of the pass `epoch`."""
-        epoch, draws = self.epoch, self.session.draws
-        if hasattr(self._dataset, "set_epoch"):
-            self._dataset.set_epoch(epoch)
+    def batches(self, *, tells_data: bool = True) -> Iterator[Any]:
+        """Yields this process's remaining batches of the pass `epoch`. `tells_data` says whether
+        the trainer calls `set_epoch` of a data set. Raises MisuseError."""
+        epoch, draws, source = self.epoch, self.session.draws, self._data.source
+        set_epoch([source] if tells_data else (), epoch)
+        if self._length is not None:
+            check_length(source, self._length, len(source))
         while not self.over and self.epoch == epoch:
             batch = self._draw()
             if not isinstance(batch, RoundBegins):

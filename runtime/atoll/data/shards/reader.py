@@ -51,7 +51,7 @@ class StreamReader:
         parts: Sequence[int],
     ) -> None:
         """`parts` is the data-parallel rank of each process of the island, by shard index."""
-        self.plan = plans[0]
+        self.plan, self._sources = plans[0], sources
         self.part, self._island, self._parts = part, island, parts
         self.step_size = self.plan.batch_size * self.plan.accumulate
         self._feeds = [
@@ -102,6 +102,9 @@ class StreamReader:
             items: tuple[Item, ...] = ledger.items_of(peer, self.part.index)
             for read in self._unsettled.values():
                 items = unread(items, read[index], peer)
+            source = self._sources[index]
+            for epoch in sorted({item.place // source.count for item in items}):
+                source.prepare(feed.seed, epoch)
             feed.set_items([i for i in items if not (isinstance(i, Opened) and peer in i.refused)])
 
     def next_step(self) -> tuple[list[list[Any]], list[int]] | None:

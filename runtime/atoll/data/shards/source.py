@@ -46,6 +46,9 @@ class Shards:
     def __repr__(self) -> str:
         return f"Shards({self._open_shard!r}, count={self.count})"
 
+    def prepare(self, seed: int, epoch: int) -> None:
+        """Called on the script's thread in each round, before a shard of that pass is opened."""
+
     def open(self, number: int, epoch: int) -> Iterable[Any]:
         """Opens shard `number` for pass `epoch`. Exceptions of `open_shard` propagate."""
         shard = self._open_shard(number)

@@ -63,6 +63,8 @@ def _usable(due: float, rest: int, plan: Plan, steps: int, *, turn: int) -> int:
     least, most = plan.preferred_min_size, plan.size * steps
     unit = least if due < least or least == plan.size else 1
     samples = min(rest, most, unit * int(due / unit + turn * _GOLDEN % 65536 / 65536))
+    if plan.group:
+        return plan.samples_in_steps(rest, steps if due >= rest else -(-samples // plan.size))
     if due >= rest or (samples and rest - samples < least and not plan.drop_last):
         # Leave nothing, or enough for a step.
         samples = rest if rest <= most or plan.drop_last else max(rest - least, rest // 2)

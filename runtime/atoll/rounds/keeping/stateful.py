@@ -227,9 +227,15 @@ def stateful_of(name: object, obj: Any) -> Stateful:
 
 def reseed(generator: object, stream: str, *, upper: int) -> None:
     """Seeds a generator by its state and a stream's name. The seed's upper 31 bits are given."""
+    state = stateful_of("generator", generator).state()
+    seed_generator(generator, upper << 32 | _seed_of(state, stream) & 0xFFFFFFFF)
+
+
+def seed_generator(generator: object, seed: int) -> None:
+    """Seeds a generator of any kind."""
     adapter = stateful_of("generator", generator)
     assert isinstance(adapter, _Generator)
-    adapter.reseed(upper << 32 | _seed_of(adapter.state(), stream) & 0xFFFFFFFF)
+    adapter.reseed(seed)
 
 
 def _seed_of(state: Any, stream: str) -> int:

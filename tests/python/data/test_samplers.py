@@ -1,0 +1,131 @@
+"""A sampler's passes are the same on all islands, and its batches are never mixed."""
+
+import random
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.data import ledger as ledgers
+from atoll.data.batches import _batches_of
+from atoll.data.plan import Plan
+from atoll.data.ranks import DataRank
+from atoll.data.samplers import SeededSampler, has_one_length
+from atoll.data.sites import pacing
+from atoll.data.sites.roster import Reader
+from atoll.membership.peer_ids import peer_id
+
+
+def batches_in(plan, positions):
+    for step in plan.cut(len(positions)):
+        for rank in range(plan.processes):
+            part = DataRank(index=rank, count=plan.processes)
+            for _, (begin, end) in _batches_of(step, plan.accumulate, part, plan.group):
+                yield positions[begin:end]
+
+
+@st.composite
+def plans(draw):
+    group, accumulate = draw(st.integers(2, 5)), draw(st.integers(1, 3))
+    processes = draw(st.sampled_from([2, 4]) | st.just(1))
+    size = group * accumulate * processes
+    fields = {"group": group, "accumulate": accumulate, "processes": processes}
+    return Plan(
+        samples=draw(st.integers(size, 150)),
+        batch_size=size,
+        steps=draw(st.integers(1, 4)),
+        **fields,
+    )
+
+
+def assert_whole(plan, batches):
+    assert sorted(one for batch in batches for one in batch) == [*range(plan.samples)]
+    assert all(batch[0] // plan.group == batch[-1] // plan.group for batch in batches)
+    halved = sum(len(batch) < plan.group for batch in batches)
+    assert halved <= (2 * plan.parts if plan.parts > 1 else 1)
+
+
+@given(plans(), st.integers(1, 3), st.booleans())
+def test_a_pass_with_a_lost_share_has_each_batch_once(plan, islands, is_one_small):
+    sizes = [1 if is_one_small and plan.processes > 1 and not at else 2 for at in range(islands)]
+    members = [peer_id(bytes([at] * 16), processes=n, groups=2) for at, n in enumerate(sizes)]
+    ledger, batches, is_first = (
+        ledgers.opened(ledgers.assigned(ledgers.Ledger(), members), plan),
+        [],
+        True,
+    )
+    while not ledger.epoch:
+        weights = [float(not is_first or at) for at in range(islands)]
+        ledger, used = ledgers.settled(ledger, weights)
+        for share in used:
+            own = plan.scaled(ledgers.relative_size(share.peer))
+            batches += batches_in(own, ledgers.positions(share.spans, 0, plan.samples))
+        ledger, is_first = ledgers.assigned(ledger, members), False
+    assert_whole(plan, batches)
+
+
+@given(plans(), st.integers(0, 400))
+def test_a_site_beside_another_has_each_batch_once(plan, other):
+    readers = [
+        Reader(peer=peer_id(bytes([at] * 16), processes=1, groups=1), site=site, plan=plan)
+        for at, site in enumerate((0, 0, 1))
+    ]
+    left, batches = {0: plan.samples, 1: other}, []
+    while left[0]:
+        shares = pacing.divide(left, readers, plan.steps)
+        assert any(samples for samples, _ in shares.values())
+        for reader in readers:
+            samples, first = shares[reader.peer][0], plan.samples - left[0]
+            batches += () if reader.site else batches_in(plan, range(first, first + samples))
+            left[reader.site] -= samples
+    assert_whole(plan, batches)
+
+
+class Counting:
+    def __init__(self):
+        self.epoch = 0
+
+    def __iter__(self):
+        self.epoch += 1
+        return iter(np.roll(range(9), self.epoch))
+
+
+class InPlace:
+    def __init__(self):
+        self.buckets = {"short": [*range(5)], "long": [*range(5, 9)]}
+
+    def __iter__(self):
+        for bucket in self.buckets.values():
+            random.shuffle(bucket)
+            yield from bucket
+
+
+class Unseeded:
+    def __init__(self):
+        self.generator = np.random.default_rng()
+
+    def __iter__(self):
+        return iter(self.generator.permutation(9))
+
+
+@pytest.mark.parametrize("kind", [Counting, InPlace, Unseeded])
+def test_a_late_island_draws_the_same_pass(kind):
+    steady, late = (SeededSampler(kind(), list) for _ in range(2))
+    passes = [steady.drawn(5, epoch) for epoch in range(4)]
+    assert late.drawn(5, 3) == passes[3] != passes[2]
+    assert kind is not Counting or passes[0] == [*Counting()]
+
+
+def test_a_length_that_set_epoch_changes_is_noticed_and_left_as_it_is():
+    class Growing:
+        length = 4
+
+        def set_epoch(self, epoch):
+            self.length += epoch
+
+        def __len__(self):
+            return self.length
+
+    assert not has_one_length(sampler := Growing())
+    assert len(sampler) == 4
