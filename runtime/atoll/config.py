@@ -545,6 +545,11 @@ class SessionSettings:
         "Local folder for the checkpoints if there is no checkpoint_url, and for the last one if "
         "that fails; `atoll run` provides a new one for each run.",
     )
+    host_checkpoints: str | None = setting(
+        None,
+        "Where the job's first launcher saves, to read trainings that are over; `atoll run --join` "
+        "provides it in that launcher's folder.",
+    )
     checkpoint_every: int = setting(
         10, "Rounds between two checkpoints; steps for ElasticIsland and replicas.", minimum=1
     )

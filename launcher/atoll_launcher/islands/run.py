@@ -382,6 +382,7 @@ def _make_plan(
         session_variables={
             **request.settings.session_variables,
             **access.variables,
+            **running_jobs.host_variables(contact.address),
             **({"ATOLL_INSECURE": "1"} if settings.insecure else {}),
         },
         spot=settings.spot,

@@ -103,6 +103,12 @@ def is_running_at(address: str) -> bool:
     return any(job.address == address for job in _running())
 
 
+def host_variables(address: str) -> dict[str, str]:
+    """Names the checkpoints of the job at `address`, if it was started in this directory."""
+    hosts = (job for job in _registered() if job.address == address and job.checkpoints)
+    return {"ATOLL_HOST_CHECKPOINTS": job.checkpoints for job in hosts}
+
+
 def check_not_saving_in(url: str) -> None:
     """Raises LauncherError if a job started in this directory is running and saves in `url`. Two
     jobs would delete each other's checkpoints."""

@@ -170,8 +170,8 @@ class Session(Connection):
         """
         self._checkpoints.begin(self._close_at_exit)
         method, is_over = self._method, self.training.is_over
-        if is_over and self.shard == 0:
-            self.training.tell_restored(saved.round, saved.counts)
+        if is_over:
+            self.training.tell_restored(self.settings.checkpoint_url, saved.round, saved.counts)
         if self.sibling.is_first and (self.settings.coordinator is not None or is_over):
             name = self.settings.island or f"rank {self.rank}"  # The default has a process id.
             self.draws.begin(name, lambda: saved.round)

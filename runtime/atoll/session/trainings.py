@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 
 from atoll import errors
 from atoll.checkpoint.folders import join_url, training_folder
+from atoll.checkpoint.peek import stored_values
 from atoll.checkpoint.storage import open_storage
 from atoll.config import SessionSettings
 
@@ -68,9 +69,16 @@ class Training:
             log_dir = given.log_dir and given.log_dir / training_folder(self.number)
             own = replace(own, log_dir=log_dir, held_state=None)
         if self.is_over:
-            url = next(iter(own.checkpoint_urls), None)
+            host = given.host_checkpoints
+            urls = [
+                *own.checkpoint_urls,
+                *([join_url(host, training_folder(self.number))] if host else []),
+            ]
+            url = max(urls, key=lambda url: stored_values(url).get("round", 0), default=None)
             own = replace(own, coordinator=None, checkpoint_url=url, checkpoint_folder=None)
             own = replace(own, log_dir=None, held_state=None, metrics_port=-1)
+            # Without a coordinator an island has no links, so each process reads all that it needs.
+            own = replace(own, shard=0, shards=1, shard_groups=None)
         return own
 
     def following(self) -> Training:
@@ -85,9 +93,11 @@ class Training:
         if not isinstance(error, errors.RuntimeFault | errors.SessionClosed):
             self.script.ended = self.number
 
-    def tell_restored(self, round_: int, unit: str) -> None:
+    def tell_restored(self, url: str | None, round_: int, unit: str) -> None:
         """Says what the model of a training that is over holds."""
-        place = self.settings.checkpoint_url or "a checkpoint folder here"
+        if self.given.shard:
+            return
+        place = url or "a checkpoint folder here"
         if round_ >= max(1, self.last_round):
             logger.warning(
                 "training %d is over, so it gives no batches; its model is that of %s %d in %s",

@@ -256,7 +256,7 @@ class TrainerRounds:
                 "Private(weight=) cannot be used, because "
                 f"{why or 'the trainer keeps its loader'}; leave the weight out"
             )
-        if why:
+        if why and not self.session.training.is_over:
             logger.warning(
                 "%s, so samples are not counted: each island runs all %s steps on its own loader, "
                 "and islands with one unshuffled data set or stream train on the same samples",

@@ -28,16 +28,20 @@ def ended(job):
 
 
 def test_each_training_survives_a_kill_a_join_and_a_resume(tmp_path, monkeypatch):
-    script = (SCRIPT, tmp_path, "new", "island-1", "island-2")
-    with launched.Job(tmp_path / "a", "--standalone", "--islands=2", *script) as job:
+    script = (SCRIPT, tmp_path, "new", "island-1", "island-2", "island-3")
+    with launched.Job(tmp_path / "a", "--standalone", "--islands=2", *script, cwd=tmp_path) as job:
         job.until(lambda: job.events("training"))
         address = job.events("listening")[0]["address"]
-        with launched.Job(tmp_path / "b", "--join", address, *script) as joiner:
-            output, joined = ended(job), ended(joiner)
+        (far := tmp_path / "b").mkdir()
+        with launched.Job(far, "--join", address, *script, cwd=far) as joiner:
+            job.until((tmp_path / "island-2.trains").exists)
+            with launched.Job(tmp_path / "d", "--join", address, *script, cwd=tmp_path) as near:
+                output, joined, _ = ended(job), ended(joiner), ended(near)
     notes = notes_in(tmp_path)
     steady, restarted, late = ([notes[f"island-{n}", k] for k in range(3)] for n in range(3))
     assert not restarted[0]["noise"]
     assert restarted[0]["last"] == steady[0]["last"] == steady[1]["first"] != steady[0]["first"]
+    assert notes["island-3", 0]["last"] == steady[0]["last"]
     assert "its model is NOT TRAINED on this island" in joined
     for fold in (1, 2):
         for key in ("last", "rows", "rate"):

@@ -103,7 +103,8 @@ class StreamReader:
             for read in self._unsettled.values():
                 items = unread(items, read[index], peer)
             source = self._sources[index]
-            for epoch in sorted({item.place // source.count for item in items}):
+            places = (one.place if isinstance(one, Opened) else one.begin for one in items)
+            for epoch in sorted({place // source.count for place in places}):
                 source.prepare(feed.seed, epoch)
             feed.set_items([i for i in items if not (isinstance(i, Opened) and peer in i.refused)])
 
