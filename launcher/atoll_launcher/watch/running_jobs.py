@@ -105,8 +105,8 @@ def is_running_at(address: str) -> bool:
 
 def host_variables(address: str) -> dict[str, str]:
     """Names the checkpoints of the job at `address`, if it was started in this directory."""
-    hosts = (job for job in _registered() if job.address == address and job.checkpoints)
-    return {"ATOLL_HOST_CHECKPOINTS": job.checkpoints for job in hosts}
+    urls = [job.checkpoints for job in _registered() if job.address == address and job.checkpoints]
+    return {"ATOLL_HOST_CHECKPOINTS": urls[0]} if urls else {}
 
 
 def check_not_saving_in(url: str) -> None:

@@ -136,7 +136,8 @@ class Plan:
         needed = sum(plan.preferred_min_size for plan in plans)
         while len(plans) > 1 and needed > to_assign:
             needed -= plans.pop().preferred_min_size
-        shares, parts = [], sum(plan.parts for plan in plans)
+        shares: list[int] = []
+        parts = sum(plan.parts for plan in plans)
         for plan in plans:
             fair = to_assign * plan.parts // parts
             if self.group:

@@ -45,6 +45,9 @@ class Draws:
         yield
         if before is None or not before.have_drawn:
             return
+        # Another island's generators arrive with seeds of 63 bits, which scripts do not set.
+        if _torch_seed() >> 32 and not (self._is_own() or self._seed >> 32):
+            _reseed(self._name, self._mark)
         self.are_apart = self._is_own()  # A job of an older release goes on with its one stream.
         if self.are_apart and has_loops:
             self._own = _saved()

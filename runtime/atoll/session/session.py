@@ -118,7 +118,10 @@ class Session(Connection):
     # --- methods and data -------------------------------------------------------------------------
 
     def before_method(self) -> None:
-        """Begins the script's next training if this session's has trained. Used by methods."""
+        """Begins the script's next training if this session's has trained.
+
+        Used by training methods.
+        """
         if self._close_trained():
             open_session(self.training.following(), into=self)
 

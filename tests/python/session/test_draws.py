@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from atoll.data.generators import Saved
+from atoll.rounds.keeping.stateful import stateful_of
 from atoll.session.draws import Draws
 
 
@@ -77,3 +78,11 @@ def test_a_job_of_an_older_release_keeps_its_one_stream():
     draws.enter()
     draws.leave("loop 1")
     assert torch.initial_seed() == 7
+
+
+def test_an_heir_of_another_islands_checkpoint_splits_as_the_others_do():
+    begun("a")
+    split, draws = numbers(), begun("b")
+    with draws.restoring(has_loops=True):
+        stateful_of("torch", torch.default_generator).load(torch.get_rng_state(), "b 7")
+    assert numbers() == split

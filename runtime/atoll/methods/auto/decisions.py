@@ -25,7 +25,9 @@ def append(folder: Path, island: str, plans: list[RoundPlan], *, draws_apart: bo
     try:
         folder.mkdir(parents=True, exist_ok=True)
         apart = {DRAWS_APART: True} if draws_apart else {}
-        text = "".join(json.dumps({"round": one.round, **one.changed, **apart}) + "\n" for one in plans)
+        text = "".join(
+            json.dumps({"round": one.round, **one.changed, **apart}) + "\n" for one in plans
+        )
         rotation.append(folder / f"decisions-{quote(island, safe='')}.jsonl", text.encode())
     except OSError as error:
         logger.debug("a decision is not recorded: %s", error)
