@@ -47,6 +47,7 @@ def _begin(state: State, training: int) -> None:
         dormant=True,
         dismissed=before.dismissed,
         barred=before.barred,
+        max_rates=before.max_rates,
         regrouped=Regrouped(islands=tuple(finishers), round=1) if finishers else None,
     )
     state.dirty = True
