@@ -147,12 +147,12 @@ def certificates(facts: JobFacts) -> Iterator[Finding]:
             level=Level.ALARM if left_s < DAY_S else Level.WARNING,
             text=f"The certificate of {name} {when}: {effect}",
             since_s=expiry_s - WEEK_S,
-            advice=_replacement(name, facts, has_ended=left_s <= 0),
+            advice=replacement(name, facts, has_ended=left_s <= 0),
             island=name if is_island else "",
         )
 
 
-def _replacement(name: str, facts: JobFacts, *, has_ended: bool) -> str:
+def replacement(name: str, facts: JobFacts, *, has_ended: bool) -> str:
     """Returns the advice for a certificate that does not renew itself."""
     if name == AUTHORITY and facts.signs and not has_ended:
         return (

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 
 from atoll.config import format_address
 from atoll.membership.events import JobStatus, Unlinked
 from atoll.membership.messages import HOST_RELAY, HOST_RELAY_NAME, PeerInfo
 from atoll.trust.exposure import is_loopback
+from atoll.trust.names import may_speak_for
 from atoll.watching.facts import JobFacts, UnlinkedPair
+from atoll.watching.job_rules import AUTHORITY, COORDINATOR, replacement
 from atoll.watching.phrases import ADDRESS, plural
 from atoll.watching.verdict import Finding, Level, Stage
 
@@ -110,13 +113,19 @@ def unlinked(facts: JobFacts) -> Iterator[Finding]:
             f"{one} cannot link within itself" if one == other else f"{one} and {other} cannot link"
         )
         more = len(pairs) - MAX_NAMED_PAIRS
+        cause = pair.cause
+        advice = f"{pair.remedy}; atoll doctor {ADDRESS} tries the ports of a machine"
+        relays = (COORDINATOR,) if HOST_RELAY_NAME in cause else ()
+        for name in (*relays, *may_speak_for(other), *may_speak_for(one), AUTHORITY):
+            if facts.expiries.get(name, math.inf) <= facts.now_s:
+                cause = f"the certificate of {name} has expired"
+                advice = replacement(name, facts, has_ended=True)
         yield Finding(
             kind="unlinked",
             level=Level.ALARM if is_stuck else Level.WARNING,
-            text=f"{who}: {pair.cause}"
-            + (f"; nor can {plural(more, 'more pair')}" if more > 0 else ""),
+            text=f"{who}: {cause}" + (f"; nor can {plural(more, 'more pair')}" if more > 0 else ""),
             since_s=pair.since_s,
-            advice=f"{pair.remedy}; atoll doctor {ADDRESS} tries the ports of a machine",
+            advice=advice,
             island=next((name for name in (other, one) if name not in members), other),
         )
 

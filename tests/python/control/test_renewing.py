@@ -20,7 +20,9 @@ from atoll.trust.authority import Authority, new_request
 from atoll.trust.identity import Identity, load_into
 from atoll.trust.names import Holder, Role
 from atoll.trust.signing import RequestRefused
-from atoll.watching import web
+from atoll.watching import link_rules, web
+from atoll.watching.facts import JobFacts, UnlinkedPair
+from atoll.watching.verdict import Stage
 from atoll_launcher.islands.node_links import FirstNode, NodePlan, OtherNode
 from atoll_launcher.trust.certs import extend_authority, make_authority, make_token, save_identity
 from atoll_launcher.trust.enroll import enroll, revoke
@@ -205,6 +207,14 @@ def test_an_extended_authority_reaches_the_islands(tmp_path):
         until(lambda: not warnings(running))
         assert enroll(token, island="", folder=tmp_path / "fig")[0].holder.name == "fig"
         close([member])
+
+
+def test_the_verdict_on_a_pair_without_a_link_names_the_expiry():
+    pair = UnlinkedPair(cause="", remedy="open a port", peers=frozenset(), since_s=0, seen_s=99)
+    facts = JobFacts(now_s=99, stage=Stage.WAITING, unlinked={("fig", "palm-0"): pair})
+    (finding,) = link_rules.unlinked(replace(facts, expiries={"palm": 50, "fig": 100}))
+    assert finding.text == "fig and palm-0 cannot link: the certificate of palm has expired"
+    assert finding.advice.startswith("atoll certs issue palm")
 
 
 def test_a_newcomer_is_told_that_a_members_certificate_has_expired(certs):
