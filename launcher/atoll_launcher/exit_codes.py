@@ -34,5 +34,9 @@ class NoJob(LauncherError):
     """The job that a command refers to is not running."""
 
 
+class NoAnswer(NoJob):
+    """No leading coordinator answers at an address, though one may do so later."""
+
+
 class ConfirmationRequired(LauncherError):
     """The coordinator requires confirmation of an order. The message states the consequences."""

@@ -24,6 +24,7 @@ PIECE_S = 600.0
 """How long one call of `Activity.advanced` counts: a file of 1 GB at 14 Mbit/s."""
 SAMPLE_S = 0.5
 TRANSFERRING = "transferring data"
+STRANDED = "waiting for the coordinator"
 
 _MOVING_BYTES_PER_S = 32_768
 """A link moves data above this rate. Heartbeats and repeated requests stay below half of it."""
@@ -65,6 +66,11 @@ class Activity:
         """Also stands still while any process trains, since ops wait for the slowest."""
         self.included: Activity | None = None
         """Another session of this process, whose work and waits count here too."""
+        self.is_cut_off = False
+        """Whether the coordinator is out of reach. Nothing is known of the job's progress then, and
+        a lost member cannot be left out, so `clock` and `op_clock` stand still."""
+        self.is_stranded = False
+        """Whether training waits for the coordinator."""
         self._now = now
         self._work: dict[object, tuple[str, float]] = {}  # (description, limit), the newest last
         self._signs = 0
@@ -134,6 +140,8 @@ class Activity:
         for what, limit_s in reversed(self._work.copy().values()):
             if silent_s < limit_s:
                 return what
+        if self.is_stranded:
+            return STRANDED
         if _compiler.is_running and silent_s < WORK_LIMIT_S:
             return "compiling"
         if self._is_receiving and self.is_waiting:
@@ -164,7 +172,7 @@ class Activity:
         self._is_receiving = receives
         self._link_bytes, self._sampled_s = link_bytes, now_s
         job = self._job if now_s - self._heard_s < _ANSWER_S else Heartbeat()
-        works = receives or bool(job.work)
+        works = receives or bool(job.work) or self.is_cut_off
         self.link_clock.pause(sends or receives)
         self.clock.pause(works)
         self.op_clock.pause(works or job.training)

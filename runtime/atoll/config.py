@@ -18,6 +18,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import logging
+import math
 import os
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -440,7 +441,14 @@ class SessionSettings:
     )
     probe: bool = setting(True, "Whether this island measures its links when the coordinator asks.")
     connect_timeout_s: float = setting(
-        20.0, "How long joining may wait for the coordinator.", minimum=0.1
+        math.inf,
+        "How long joining may wait for a coordinator that does not answer; not set: as "
+        "rejoin_timeout_s, or 20 if that is 0.",
+        minimum=0.1,
+        follows=(
+            "rejoin_timeout_s",
+            lambda limit_s: math.inf if limit_s is None else limit_s or 20.0,
+        ),
     )
     rejoin_timeout_s: float | None = setting(
         None,

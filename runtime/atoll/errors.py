@@ -59,9 +59,10 @@ class CannotJoin(RuntimeFault):
     """The job cannot be joined.
 
     `final` is true if restarting the island will not help, and `retry` if the job is making room
-    for it. `shard_groups` is the job's number of shard groups if the refusing coordinator knew it,
-    and 0 otherwise. `training` is the job's if the island's script is in another of its trainings,
-    and `last_round` is the last of the island's if that is over.
+    for it or its coordinator has yet to answer a request for a certificate. `shard_groups` is the
+    job's number of shard groups if the refusing coordinator knew it, and 0 otherwise. `training` is
+    the job's if the island's script is in another of its trainings, and `last_round` is the last of
+    the island's if that is over.
     """
 
     def __init__(

@@ -17,6 +17,7 @@ from atoll.trust.exposure import check_coordinator
 
 # Local islands reach a coordinator that listens on a wildcard address through loopback.
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+HOST_ENDED = "the launcher that hosts the coordinator has ended"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,4 +87,4 @@ async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoor
             address=address, metrics_port=metrics_port, relay_note=server.relay.note
         )
     finally:
-        await server.stop("the launcher that hosts the coordinator has ended")
+        await server.stop(HOST_ENDED)

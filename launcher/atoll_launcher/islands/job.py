@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -29,6 +30,7 @@ from atoll_launcher import exit_codes
 from atoll_launcher.islands import preflight, spot
 from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.children import Children, ProcessPlan
+from atoll_launcher.islands.embedded import HOST_ENDED
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.held_files import HeldFiles
 from atoll_launcher.islands.job_plan import JobPlan
@@ -39,7 +41,14 @@ from atoll_launcher.islands.node_links import NodePlan
 from atoll_launcher.islands.own_address import gloo_variables
 from atoll_launcher.islands.report import LastExit, build_report
 from atoll_launcher.islands.saves import Saves
-from atoll_launcher.islands.stored import Stored, fail_if_diverged, is_refusal, sum_up
+from atoll_launcher.islands.standing import Standing, other_members, standing_of
+from atoll_launcher.islands.stored import (
+    Stored,
+    fail_if_diverged,
+    fail_if_unfinished,
+    is_refusal,
+    sum_up,
+)
 from atoll_launcher.islands.supervisor import NEVER_JOINED, IslandState, Supervisor
 from atoll_launcher.islands.supervisor_driver import SupervisorDriver
 from atoll_launcher.islands.traces import traceback_lines
@@ -52,6 +61,10 @@ from atoll_launcher.watch.observer import Observer
 
 # The launcher waits this long for the last events of islands that have ended.
 DRAIN_S = 1.0
+# And this long for other launchers' islands that are ending too.
+OTHERS_S = 2.0
+# Islands wait this long for the coordinator before the launcher shows how to replace it.
+MOVE_ADVICE_S = 20.0
 # How long to wait for a process to exit once its connections have closed. A small script took 4 ms
 # on a busy machine; a large one has more memory to release.
 EXIT_WAIT_S = 2.0
@@ -123,6 +136,7 @@ class Job:
             self._wait_for_exit,
             plan.after,
             plan.identity,
+            self._stranded,
         )
         self._logs = LogService(
             {
@@ -157,9 +171,8 @@ class Job:
         self._sigterm_s: float | None = None  # time of the first SIGTERM
         self._stop_reason = ""
         self._attempt = 0
-        self._final_round = 0  # of a job that other launchers' islands have completed
         self._completion: asyncio.TimerHandle | None = None
-        self._others_round = 0  # the last one that was seen with only those islands in the job
+        self._stranded_s = -math.inf, -math.inf  # when a wait was first and last seen
         self._is_job_stopped = False
         self._last_words = LastWords(
             {one.label(n) for one in plan.islands if one.count > 1 for n in range(one.count)},
@@ -215,6 +228,7 @@ class Job:
                 observing.result()  # The observer only ends by raising.
             outcome = await self._outcome
             await self._wait_for_departures()
+            has_stopped_others = await self._outlast_others()
             await self._observer.catch_up()
         finally:
             if self._multi_node is not None:
@@ -231,9 +245,11 @@ class Job:
             self._saves.newest,
             self._saves.statuses,
             self._last_holders(),
-            self._final_round or self._round_missed_at_stop(),
+            self._standing(),
         )
         self.stored = replace(self.stored, earlier=tuple(self._saves.earlier))
+        standing = self.stored.standing
+        outcome = fail_if_unfinished(outcome, standing, has_stopped_others=has_stopped_others)
         islands = self._supervisor.islands
         verdict = self._observer.verdict
         # If the islands have only left, the job goes on elsewhere or later, and may yet roll back.
@@ -254,6 +270,12 @@ class Job:
             stored_in=self.stored.newest.url,
         )
         return outcome, failure
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the coordinator is silent only because it refuses this launcher's certificate."""
+        islands = self._supervisor.islands.values()
+        return any(one.state is IslandState.REFUSED and "revoked" in one.why for one in islands)
 
     def departures(self) -> dict[str, str]:
         """Returns a description of how each island left."""
@@ -300,6 +322,8 @@ class Job:
         self._silent.discard(ended.island)
         if why := self._restart_reasons.pop(ended.island, ""):
             ended = replace(ended, said=why)
+        if ended.error.startswith(JOB_STOPPED) and not self._is_job_stopped:
+            self._on_job_stopped()  # The coordinator may be gone before its event arrives.
         self._last_exits[ended.island] = LastExit(exit=ended, unix_s=time.time())
         self._exits[ended.island] = ended
         if ended.code and ended.failure is not None and not ended.is_secondary:
@@ -346,6 +370,8 @@ class Job:
         departed = {} if status is None else {one.island: one for one in status.departed}
         departure = departed.get(ended.island)
         drained = departure is not None and departure.reason == pb.DEPARTURE_DRAINED
+        if status is None:
+            drained = any(s.is_leaving for s in self._saves.statuses if s.island == ended.island)
         if departure is not None and departure.ago_s < self._loop.time() - self._start_s:
             self._ever_joined.add(ended.island)
         # If the coordinator does not answer, assume that the island had joined.
@@ -446,8 +472,6 @@ class Job:
             self._display.show_verdict(self._observer.verdict)
         self._present = {peer.info.island for peer in status.peers}
         others = len(self._present - self._islands.keys())
-        if others and others == len(self._present):
-            self._others_round = status.round
         for peer in status.peers:
             if peer.info.island in self._islands and not peer.restored:
                 self._record_peer(peer.info.island, peer.info.id, peer.info.id in status.members)
@@ -467,7 +491,6 @@ class Job:
         if self._completion is not None:
             self._completion.cancel()
         if status.verdict.stage == Stage.FINISHED and is_elsewhere:
-            self._final_round = status.round
             if any(one.island in finished and one.state == "running" for one in status.supervised):
                 self._completion = self._loop.call_later(COMPLETE_S, self._feed, sv.JobComplete())
             else:
@@ -663,12 +686,55 @@ class Job:
         for island in self._islands:
             self._saves.order(island, SAVE)
 
-    def _round_missed_at_stop(self) -> int:
-        """Returns the round at which the job was stopped if it had left these islands behind, or 0.
-        Members of one view may be a round apart."""
-        held = max([self._saves.stored_round, *(one.round for one in self._saves.statuses)])
-        is_stopped = self._is_job_stopped or (self._plan.hosts and self._stop_reason)
-        return self._others_round if is_stopped and self._others_round > held + 1 else 0
+    def _standing(self) -> Standing:
+        status = self._observer.last_status
+        if status is None:
+            return Standing()
+        islands = self._supervisor.islands.values()
+        return standing_of(
+            status,
+            self._islands.keys(),
+            held=max([self._saves.stored_round, *(one.round for one in self._saves.statuses)]),
+            is_answered=self._observer.is_answered or self.is_revoked,
+            is_stopped=self._is_job_stopped or bool(self._plan.hosts and self._stop_reason),
+            has_finished=any(one.state is IslandState.FINISHED for one in islands),
+        )
+
+    async def _outlast_others(self) -> bool:
+        """Waits for the other launchers' islands that end with these, to learn the job's last
+        round. Returns whether the end of a hosting launcher has stopped some in their training."""
+        has_stopped_others = False
+        if self._plan.hosts and any(self._others().values()) and not self._is_job_stopped:
+            has_stopped_others = self._sigterm_s is not None or bool(self._stop_reason)
+            self._is_job_stopped = True
+            await self._observer.stop_job(HOST_ENDED)
+        deadline_s = self._loop.time() + OTHERS_S
+        while (others := self._others()) and (self._is_job_stopped or not any(others.values())):
+            if self._loop.time() > deadline_s or await self._observer.refresh() is None:
+                break
+            await asyncio.sleep(0.05)
+        return has_stopped_others
+
+    def _others(self) -> dict[str, bool]:
+        status = self._observer.last_status
+        return {} if status is None else other_members(status, self._islands.keys())
+
+    def _stranded(self) -> str:
+        """Returns why the islands wait for the coordinator, if they do. When that begins to last,
+        shows how to go on without it."""
+        waiting, now_s = self._saves.stranded, self._loop.time()
+        if not waiting:
+            return ""
+        if now_s - self._stranded_s[1] > MOVE_ADVICE_S:  # another outage
+            self._stranded_s = now_s, now_s
+        began_s, left = self._stranded_s[0], Stored(newest=self._saves.newest)
+        if now_s - began_s >= MOVE_ADVICE_S and not self._saves.busy and self._plan.move:
+            began_s = math.inf
+            moving = self._plan.move.lines(left.resume_url, max(one.islands for one in waiting))
+            for line in filter(None, (left.line, *moving)):
+                self._emit(Kind.NOTE, message=line)
+        self._stranded_s = began_s, now_s
+        return waiting[0].stranded
 
     def _last_holders(self) -> list[str]:
         """Returns the islands that exited with 0, or else those that no operator has removed."""

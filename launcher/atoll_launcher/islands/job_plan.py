@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.trust.identity import Identity
+from atoll_launcher.islands.continuing import Move
 from atoll_launcher.islands.node_links import NodePlan
 from atoll_launcher.settings import IslandPlan
 
@@ -52,6 +53,8 @@ class JobPlan:
     checkpoint_folder: str = ""
     """The run's local folder of checkpoints, unless that is turned off."""
     has_checkpoint_url: bool = False
+    move: Move | None = None
+    """How to go on without the coordinator, unless it runs here."""
     nodes: NodePlan | None = None
     """This machine's part of a multi-node island, which is then the only island."""
 

@@ -36,6 +36,17 @@ def address_for_joiners(address: str, *, listen: str, advertised: str) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def address_for_new_coordinator(present: str, advertised: str) -> str:
+    """Returns where the job's other sites would reach this machine, which reaches its `present`
+    coordinator's host."""
+    if hosts := [host for host in parse_hosts(advertised) if not is_loopback(host)]:
+        return hosts[0]
+    try:
+        return address_towards(present)
+    except ConfigError:
+        return socket.gethostname()
+
+
 def interface_of(address: str) -> str | None:
     """Returns the name of the interface with the IPv4 `address`, or None if there is none."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:

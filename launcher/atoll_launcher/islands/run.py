@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import re
 import secrets
@@ -13,7 +14,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from atoll.config import advertised_hosts, parse_address
+from atoll.config import advertised_hosts, parse_address, parse_addresses
 from atoll.machine import usable_cores
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import check_island, is_loopback
@@ -22,12 +23,18 @@ from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands import open_ports, preflight, stored
 from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
 from atoll_launcher.islands.advice import advice_for
+from atoll_launcher.islands.continuing import Invocation, Move
 from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.job import Job
 from atoll_launcher.islands.job_plan import JobPlan
 from atoll_launcher.islands.node_links import NodePlan
-from atoll_launcher.islands.own_address import address_for_joiners, warn_of_loopback
+from atoll_launcher.islands.own_address import (
+    address_for_joiners,
+    address_for_new_coordinator,
+    warn_of_loopback,
+)
+from atoll_launcher.islands.patience import Patience
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.islands.traces import traceback_lines
 from atoll_launcher.islands.worker_pools import add_workers
@@ -72,17 +79,21 @@ def run(request: RunRequest) -> int:
         running_jobs.check_not_saving_in(url)
     _check_ports(settings, request.join is None)
     open_ports.check_free(request.settings.session.value, open_ports.ports_needed(request.settings))
-    access = access_of(request.settings, hosts=request.join is None, token=request.token)
+    patience = Patience(request.join or "", request.settings)
+    access = patience.until_answered(
+        lambda: access_of(request.settings, hosts=request.join is None, token=request.token)
+    )
     check_exposure(request.settings, trusted=access.identity is not None)
-    enrolled = access.folder if access.name else None
+    status = None if request.join is None else _first_status(request.join, access, patience)
     events = EventsFile(settings.events) if settings.events else None
     try:
-        outcome, failure, is_shown, left = asyncio.run(_run(request, settings, access, events))
+        running = _run(request, settings, access, events, status)
+        outcome, failure, is_shown, last_lines = asyncio.run(running)
     finally:
         if events is not None:
             events.close()
     if outcome.code:  # The last line of a failed job names the cause.
-        _show_stored(left, outcome, enrolled)
+        stored.show(last_lines)
     if outcome.code not in (exit_codes.OK, *exit_codes.BY_SIGNAL):
         explain_failure(outcome, failure, is_shown)
     elif outcome.code == exit_codes.OK and failure is not None:
@@ -92,13 +103,49 @@ def run(request: RunRequest) -> int:
             file=sys.stderr,
         )
     if not outcome.code:
-        _show_stored(left, outcome, enrolled)
+        stored.show(last_lines)
     return outcome.code
 
 
-def _show_stored(left: stored.Stored, outcome: Finish, enrolled: Path | None) -> None:
-    shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
-    stored.show([*left.advice(sys.argv[1:], enrolled), shortfall, left.line])
+def _first_status(join: str, access: Access, patience: Patience) -> pb.StatusReply:
+    """Waits for the coordinator's first answer. Raises LauncherError, after a diagnosis."""
+    try:
+        return patience.until_answered(lambda: asyncio.run(fetch_status(join, access.identity)))
+    except LauncherError as error:
+        from atoll_launcher.diagnosis.doctor import diagnose_failed_join
+
+        for finding in asyncio.run(diagnose_failed_join(join, access.identity, error)):
+            print(finding, file=sys.stderr)
+        raise
+
+
+def _invocation(request: RunRequest, access: Access) -> Invocation:
+    script = (request.script, *request.arguments)
+    return Invocation(
+        options=sys.argv[1 : -len(script)],
+        script=script,
+        hosts=request.join is None,
+        enrolled=str(access.folder or "") if access.name else "",
+        variables={key: text for key, text in os.environ.items() if key.startswith("ATOLL_")},
+    )
+
+
+def _move(request: RunRequest, access: Access, job: str) -> Move | None:
+    if request.join is None:
+        return None
+    host, port = parse_address(parse_addresses(request.join)[0])
+    advertised = request.settings.session.value.advertise_host
+    own = address_for_new_coordinator(host, advertised)
+    identity = access.identity
+    return Move(
+        invocation=_invocation(request, access),
+        job=job,
+        host=own,
+        port=port,
+        is_loopback=is_loopback(own),
+        authority="" if identity is None else hashlib.sha256(identity.authorities).hexdigest()[:8],
+        name=access.name,
+    )
 
 
 def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
@@ -133,11 +180,15 @@ def _check_ports(settings: RunSettings, hosts: bool) -> None:
 
 
 async def _run(
-    request: RunRequest, settings: RunSettings, access: Access, events: EventsFile | None
-) -> tuple[Finish, Exit | None, bool, stored.Stored]:
-    """Returns the outcome, the failure to show, whether its output was displayed, and what is
-    stored."""
-    async with _coordinator(request, settings, access) as contact:
+    request: RunRequest,
+    settings: RunSettings,
+    access: Access,
+    events: EventsFile | None,
+    status: pb.StatusReply | None,
+) -> tuple[Finish, Exit | None, bool, list[str]]:
+    """Returns the outcome, the failure to show, whether its output was displayed, and the lines
+    about what is stored."""
+    async with _coordinator(request, settings, access, status) as contact:
         log_dir = preflight.make_log_dir(settings.log_dir, contact.name)
         accelerators = AcceleratorRequest(
             islands=settings.islands * (request.workers or 1),
@@ -182,7 +233,11 @@ async def _run(
             outcome, failure = await job.run()
             why = _describe_failure(failure) if outcome.code and failure is not None else ""
             _record_end(plan, outcome, why, job.departures(), job.stored.line)
-    return outcome, failure, display.shows_output, job.stored
+    left = job.stored
+    shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
+    is_barred = job.is_revoked and not left.standing.has_result
+    advice = [] if is_barred else left.advice(_invocation(request, access), plan.move)
+    return outcome, failure, display.shows_output, [*advice, shortfall, left.line]
 
 
 async def _with_fixed_ports(plan: JobPlan, settings: AllSettings, contact: JobContact) -> JobPlan:
@@ -247,10 +302,10 @@ class JobContact:
 
 @contextlib.asynccontextmanager
 async def _coordinator(
-    request: RunRequest, settings: RunSettings, access: Access
+    request: RunRequest, settings: RunSettings, access: Access, status: pb.StatusReply | None
 ) -> AsyncIterator[JobContact]:
-    """Starts an embedded coordinator, or contacts the one given with --join."""
-    if request.join is None:
+    """Starts an embedded coordinator, or contacts the one that has answered with `status`."""
+    if request.join is None or status is None:
         name = settings.job or preflight.job_name(request.script + ".py" * request.is_module)
         islands = [f"island-{number}" for number in range(settings.islands)]
         coordinator = EmbeddedCoordinator(
@@ -282,14 +337,6 @@ async def _coordinator(
                 relay_note=running.relay_note,
             )
         return
-    try:
-        status = await fetch_status(request.join, access.identity)
-    except LauncherError as error:
-        from atoll_launcher.diagnosis.doctor import diagnose_failed_join
-
-        for finding in await diagnose_failed_join(request.join, access.identity, error):
-            print(finding, file=sys.stderr)
-        raise
     if settings.job is not None and settings.job != status.job:
         raise LauncherError(
             f"the coordinator at {request.join} runs job '{status.job}', not '{settings.job}'; "
@@ -392,6 +439,7 @@ def _make_plan(
         authority=settings.authority if hosts else None,
         note=shares.note,
         port_notes=(contact.relay_note,),
+        move=_move(request, access, contact.name),
         nodes=_node_plan(settings, access, contact.islands[0]),
         first_floor=(settings.min_islands or settings.islands) if hosts else 0,
     )

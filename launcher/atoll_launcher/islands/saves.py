@@ -78,6 +78,11 @@ class Saves:
             or (process.status.orders < process.orders and now_s - process.ordered_s < ANSWER_S)
         ]
 
+    @property
+    def stranded(self) -> list[SaveStatus]:
+        """The running processes that wait for the coordinator."""
+        return [process.status for process in self._live.values() if process.status.stranded]
+
     def is_saving(self, island: str) -> bool:
         return any(status.island == island for status in self.busy)
 

@@ -17,11 +17,12 @@ from pathlib import Path
 from atoll.checkpoint.folders import training_folder
 from atoll.checkpoint.status import SaveStatus
 from atoll_launcher import exit_codes
+from atoll_launcher.islands.continuing import Invocation, Move
+from atoll_launcher.islands.standing import Fate, Standing
 from atoll_launcher.islands.supervisor_events import Finish
 
 DIVERGED = "the run has DIVERGED."
 
-_SECRET_OPTIONS = {"--token": "TOKEN", "--notify": "TARGET"}
 _REFUSAL = re.compile(
     r"\b(MismatchError|ConfigError)\b|this job has \d+ shard groups|this coordinator (speaks|runs)"
 )
@@ -59,20 +60,24 @@ class Stored:
         newest: Names the newest whole checkpoint.
         last: The status with the last committed round.
         problem: Why a location has not taken that round.
-        final_round: The job's last round, if only other launchers' islands have reached it.
         earlier: Names the last checkpoint of each earlier training of the script.
+        standing: Whether the job has gone on beyond that round.
+        islands: How many islands these reached last, themselves included.
+        own_islands: How many the launcher has.
     """
 
     newest: SaveStatus = field(default_factory=SaveStatus)
     last: SaveStatus = field(default_factory=SaveStatus)
     problem: str = ""
-    final_round: int = 0
     earlier: tuple[SaveStatus, ...] = ()
+    standing: Standing = field(default_factory=Standing)
+    islands: int = 0
+    own_islands: int = 0
 
     @property
     def shortfall(self) -> str:
         """Says that the last committed round is not stored, or is empty."""
-        if self.final_round or self.last.round <= self.newest.stored_round:
+        if self.standing.is_outlived or self.last.round <= self.newest.stored_round:
             return ""
         why = self.problem or "a process ended before it had written its part"
         return f"{self.last.unit} {self.last.round} was committed but is NOT stored: {why}"
@@ -84,11 +89,8 @@ class Stored:
         if not newest.stored_round:
             return ""
         line = f"{newest.unit} {newest.stored_round} is stored in {newest.url}"
-        if self._is_outdated:
-            return (
-                f"{line} (the job went on to {newest.unit} {self.final_round} without this "
-                "launcher's islands; the last lines of the others say where that is stored)"
-            )
+        if remark := self.standing.remark(newest.unit):
+            return f"{line} ({remark})"
         if newest.is_split:
             return f"{line} (this machine's parts; copy the other machines' shard-* folders there)"
         if self._has_fallen_back:
@@ -96,36 +98,45 @@ class Stored:
         return line
 
     @property
-    def _is_outdated(self) -> bool:
-        return self.final_round > self.newest.stored_round
-
-    @property
     def _has_fallen_back(self) -> bool:
         return bool(self.problem) and not self.shortfall
 
-    def advice(self, arguments: Sequence[str], enrolled: Path | None = None) -> list[str]:
-        """Returns the commands to export and to resume, given the arguments of `atoll`.
+    @property
+    def resume_url(self) -> str:
+        """The location that holds the checkpoints of all the script's trainings."""
+        return self.newest.url.removesuffix(f"/{training_folder(self.newest.training)}")
 
-        `enrolled` is the folder of a joiner's certificate, which the arguments may not name.
-        """
-        url = self.newest.url
-        export = f"atoll export {shlex.quote(url)} --to model"
-        if self.newest.is_elastic:
-            export = f"atoll.load_layers({url!r}, layers) in Python"
-        command = shlex.join(["atoll", *_without_secrets(arguments)])
-        if enrolled is not None:
-            command = f"ATOLL_TLS_DIR={shlex.quote(str(enrolled))} {command}"
-        url = url.removesuffix(f"/{training_folder(self.newest.training)}")
-        if self._has_fallen_back:  # A script that names its location ignores the URL below.
-            command = f"ATOLL_CHECKPOINT_FOLDER={shlex.quote(url)} {command}"
-        resume = f"ATOLL_CHECKPOINT_URL={shlex.quote(url)} {command}"
-        is_of_use = self.line and not self._is_outdated
+    def advice(self, invocation: Invocation, move: Move | None = None) -> list[str]:
+        """Returns the commands to export the result, if it is here, and to go on."""
         earlier = [
-            f"to export training {one.training}: atoll export {shlex.quote(one.url)} "
-            f"--to model-{one.training}"
+            f"to export training {one.training}: {export_command(one.url)}-{one.training}"
             for one in self.earlier
         ]
-        return [*earlier, f"to export: {export}", f"to resume: {resume}"] if is_of_use else earlier
+        url, standing = self.resume_url, self.standing
+        is_unknown = standing.fate is Fate.UNKNOWN
+        lines = earlier + (move.lines(url, self.islands) if is_unknown and move else [])
+        if not self.newest.stored_round:
+            return lines
+        variables = {"ATOLL_CHECKPOINT_URL": url}
+        if self._has_fallen_back:  # A script that names its location ignores the URL.
+            variables["ATOLL_CHECKPOINT_FOLDER"] = url
+        if standing.has_result:
+            export = export_command(self.newest.url)
+            if self.newest.is_elastic:
+                export = f"atoll.load_layers({self.newest.url!r}, layers) in Python"
+            return [*lines, f"to export: {export}", f"to resume: {invocation.again(variables)}"]
+        if is_unknown or standing.fate is Fate.GOES_ON:
+            return [*lines, f"to rejoin while the job runs: {invocation.again(variables)}"]
+        if standing.is_complete:
+            return lines
+        # A host that began alone would take the job back to its own round.
+        command = invocation.again(variables, min_islands=self.own_islands + standing.others)
+        return [*lines, f"to resume together with the other sites: {command}"]
+
+
+def export_command(url: str) -> str:
+    """Returns the command that exports the newest checkpoint at `url`."""
+    return f"atoll export {shlex.quote(url)} --to model"
 
 
 def sum_up(
@@ -133,7 +144,7 @@ def sum_up(
     newest: SaveStatus,
     statuses: Sequence[SaveStatus],
     holders: Collection[str],
-    final_round: int = 0,
+    standing: Standing,
 ) -> tuple[Finish, Stored]:
     """Returns the outcome, which fails if a successful run has not stored its last round.
 
@@ -143,11 +154,31 @@ def sum_up(
     last = max(counted, key=lambda one: one.round, default=SaveStatus())
     problems = (one.problem for one in counted if one.round == last.round)
     problem = next(filter(None, problems), "")
-    stored = Stored(newest=newest, last=last, problem=problem, final_round=final_round)
+    stored = Stored(
+        newest=newest,
+        last=last,
+        problem=problem,
+        standing=standing,
+        islands=max((one.islands for one in statuses), default=0),
+        own_islands=len({one.island for one in statuses}),
+    )
     if stored.shortfall and not outcome.code:
         message = f"{outcome.message}; {stored.shortfall}"
         outcome = replace(outcome, code=exit_codes.NOT_STORED, message=message)
     return outcome, stored
+
+
+def fail_if_unfinished(outcome: Finish, standing: Standing, *, has_stopped_others: bool) -> Finish:
+    """Corrects an outcome for what the launcher's end, or its coordinator's, means for the job."""
+    if standing.fate is Fate.UNKNOWN and outcome.code == exit_codes.OK:
+        message = "the islands have left unfinished, and could not tell the coordinator"
+        return Finish(code=exit_codes.TERMINATED, message=message)
+    if standing.fate is Fate.UNKNOWN and outcome.code == exit_codes.CANNOT_JOIN:
+        return replace(outcome, message=outcome.message.replace(" may not come back: ", ": ", 1))
+    if has_stopped_others and outcome.code == exit_codes.OK:
+        message = "the coordinator ends with this launcher, so the job is stopped unfinished"
+        return Finish(code=exit_codes.TERMINATED, message=message)
+    return outcome
 
 
 def fail_if_diverged(outcome: Finish, ruin: str, newest: SaveStatus) -> Finish:
@@ -169,12 +200,3 @@ def show(lines: Sequence[str]) -> None:
     with contextlib.suppress(OSError):
         for line in filter(None, lines):
             print(line, flush=True)
-
-
-def _without_secrets(arguments: Sequence[str]) -> Iterator[str]:
-    for before, word in itertools.pairwise(["", *arguments]):
-        option, has_value, _ = word.partition("=")
-        if has_value and option in _SECRET_OPTIONS:
-            yield f"{option}={_SECRET_OPTIONS[option]}"
-        else:
-            yield _SECRET_OPTIONS.get(before, word)

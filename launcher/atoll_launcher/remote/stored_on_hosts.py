@@ -15,7 +15,7 @@ from pathlib import Path
 
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.stored import DIVERGED
+from atoll_launcher.islands.stored import DIVERGED, export_command
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import HostTable, UpRequest, assignments
@@ -25,6 +25,7 @@ _STORED = re.compile(r"(?:round|step) (\d+) is stored in .+")
 _NOT_STORED = re.compile(r"(?:round|step) (\d+) was committed but is NOT stored.+")
 _DIVERGED = re.compile(rf"atoll: .+; ({re.escape(DIVERGED)} .+)")
 _EXPORT = "to export: "
+_NOT_THE_RESULT = re.compile(r"(.+? is stored in (.+)) \(the job (?:goes|went|may have gone) on .+")
 _CHECK_S = 60.0
 
 
@@ -90,6 +91,10 @@ class StoredOnHosts:
         self._exports: dict[str, str] = {}
         self._missing = 0, ""
         self._diverged: dict[str, str] = {}
+        self.job_round = 0
+        """The last round that the coordinator has announced."""
+        self.has_guests = False
+        """Whether islands of other launchers have joined, whose last lines are not read here."""
 
     def follow_store(self, record: Path, *, continues: bool) -> None:
         """Takes the folder from `record` if this run `continues` the job in the coordinator's
@@ -103,6 +108,9 @@ class StoredOnHosts:
     def read(self, host: str, line: str) -> None:
         """Takes a line that a host's launcher has printed."""
         line = printable(line)
+        if (alone := _NOT_THE_RESULT.fullmatch(line)) and not self.has_guests:
+            # One host cannot know where the others have ended. The newest of them has the result.
+            line, self._exports[host] = alone[1], export_command(alone[2])
         if stored := _STORED.fullmatch(line):
             self._stored[host] = int(stored[1]), line
         elif diverged := _DIVERGED.fullmatch(line):
@@ -116,7 +124,8 @@ class StoredOnHosts:
     def line(self) -> str:
         """Says where the newest checkpoint is, or is empty."""
         host = self._newest_host
-        return host and f"{host}: {self._stored[host][1]}"
+        line = host and f"{host}: {self._stored[host][1]}"
+        return f"{line} ({self._missed})" if self._missed and " (the job " not in line else line
 
     def judge(self, outcome: Finish) -> Finish:
         """Turns a success into a failure if the run diverged, or no host stored its last round."""
@@ -124,9 +133,9 @@ class StoredOnHosts:
             host = max(sorted(self._diverged), key=lambda host: self._stored.get(host, (0, ""))[0])
             message = f"{outcome.message}; {self._diverged[host]}  # on {host}"
             return replace(outcome, code=exit_codes.DIVERGED, message=message)
-        if outcome.code or not self._shortfall:
+        if outcome.code or not (self._shortfall or (self._missed and not self.has_guests)):
             return outcome
-        message = f"{outcome.message}; {self._shortfall}"
+        message = f"{outcome.message}; {self._shortfall or self._missed}"
         return replace(outcome, code=exit_codes.NOT_STORED, message=message)
 
     def last_lines(self, file: Path) -> list[str]:
@@ -134,9 +143,10 @@ class StoredOnHosts:
         host = self._newest_host
         if not host:
             return [self._shortfall]
+        export = self._exports.get(host)
         is_local = any(Path(self.folder).name in line for _, line in self._stored.values())
         return [
-            f"to export, on {host}: {self._exports.get(host, '')}",
+            "" if self._missed or not export else f"to export, on {host}: {export}",
             self.advice_to_resume(file, is_local=is_local),
             self._shortfall,
             self.line,
@@ -151,6 +161,14 @@ class StoredOnHosts:
     @property
     def _newest_host(self) -> str:
         return max(sorted(self._stored), key=lambda host: self._stored[host][0], default="")
+
+    @property
+    def _missed(self) -> str:
+        """Says that the job has a later round than any host has spoken of, or is empty."""
+        newest = max((round_ for round_, _ in self._stored.values()), default=0)
+        if not newest or self.job_round <= max(newest, self._missing[0]):
+            return ""
+        return f"the job went on to round {self.job_round}, which no host has reported as stored"
 
     @property
     def _shortfall(self) -> str:

@@ -18,7 +18,7 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import assert_never
@@ -65,6 +65,8 @@ from atoll_launcher.watch.plain import strip_timestamp
 COORDINATOR = "coordinator"
 COORDINATOR_TIMEOUT_S = 20.0
 """The coordinator must answer within this time."""
+SSH_FAILED = 255
+RECONNECT_S = 5.0
 KILL_AFTER_S = 20.0
 """The connection is cut this long after a request to end.
 
@@ -270,6 +272,8 @@ class Up:
         self._outcome: asyncio.Future[sv.Finish] = self._loop.create_future()
         self._feed = SupervisorDriver(self._supervisor, self._act)
         self._coordinator_starts = 0
+        self._lost_coordinator_s = -math.inf
+        self._is_answered: Callable[[], bool] = bool
         # Each run has its own store, because an old one would resume a finished job.
         self._store = f"{log_dir}/job.db"
         if not request.coordinator.is_local:
@@ -298,6 +302,7 @@ class Up:
         observer = Observer(
             self._address, self._on_job_event, lambda status: None, identity=self._operator
         )
+        self._is_answered = lambda: observer.is_answered
         observing: asyncio.Future[None] | None = None
         try:
             operator = self._trust.folder / "operator"
@@ -376,12 +381,30 @@ class Up:
     def _on_coordinator_exit(self, process: SshProcess) -> None:
         if self._stopping or self._outcome.done():
             return
+        # After an outage of its line, the coordinator that ssh has lost may still be running.
+        is_lost = process.code == SSH_FAILED and not self._request.coordinator.is_local
+        is_orphaned = self._lost_coordinator_s > -math.inf and self._is_answered()
+        if self._has_launchers() and (is_lost or is_orphaned):
+            self._retry_coordinator(process)
+            return
         if self._coordinator_starts > self._request.job.max_restarts or not self._has_launchers():
             text = f"the coordinator has ended: {process.last_message}; log in {process.log}"
             self._outcome.set_result(sv.Finish(code=exit_codes.CANNOT_JOIN, message=text))
             return
         self._note(f"the coordinator has ended ({process.last_message}); it starts again in 1 s")
         self._loop.call_later(1.0, self._restart_coordinator)
+
+    def _retry_coordinator(self, process: SshProcess) -> None:
+        """Tries again to start the coordinator, without counting a restart."""
+        if self._loop.time() - self._lost_coordinator_s > 6 * RECONNECT_S:
+            self._note(
+                f"the connection to the coordinator's machine is lost ({process.last_message}); "
+                f"trying again. If that machine is gone: Ctrl-C, name another one under "
+                f"[coordinator] in {self._plan.file}, and resume as the last lines say"
+            )
+        self._lost_coordinator_s = self._loop.time()
+        self._coordinator_starts -= 1
+        self._loop.call_later(RECONNECT_S, self._restart_coordinator)
 
     def _restart_coordinator(self) -> None:
         if not self._stopping:
@@ -417,7 +440,7 @@ class Up:
         host = self._request.hosts[name]
         if code:
             self._note(f"{name}: its launcher has ended with {code}: {process.last_message}")
-        if code == 255 and not host.is_local:
+        if code == SSH_FAILED and not host.is_local:
             self._note(f"{name}: to see whether it can be reached: {up_commands.ssh_try(host)}")
         self._emit(
             Kind.EXITED, name, pid=process.pid, code=code, signal=0, error="", log=str(process.log)
@@ -454,6 +477,11 @@ class Up:
             and event.text("reason") in OPERATOR_DEPARTURES
         ):
             self._removed[host][event.island] = OPERATOR_DEPARTURES[event.text("reason")]
+        self._left.has_guests |= host is None and event.kind is Kind.JOINED
+        if event.kind is Kind.ROUND:
+            self._left.job_round = event.integer("round")
+        if event.kind in (Kind.STEERED, Kind.RESUMING, Kind.STATE_LOST):  # It may have gone back.
+            self._left.job_round = 0
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(1)
         if event.kind is Kind.STOPPING:

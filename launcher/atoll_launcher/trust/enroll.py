@@ -37,6 +37,11 @@ from atoll_launcher.trust.certs import save_identity
 from atoll_launcher.watch.observer import find_leader
 
 CALL_TIMEOUT_S = 10.0
+_NOT_YET = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.FAILED_PRECONDITION,
+)
 
 
 def enroll(text: str, *, island: str, folder: Path | None) -> tuple[Identity, Path]:
@@ -100,7 +105,8 @@ async def _request_certificate(
                 raise LauncherError(str(error.details()), exit_codes.CANNOT_JOIN) from None
             raise CannotJoin(
                 f"the coordinator of job '{token.job}' at {address} did not sign: "
-                f"{error.details() or error.code().name.lower()}"
+                f"{error.details() or error.code().name.lower()}",
+                retry=error.code() in _NOT_YET,
             ) from None
     return reply.certificate
 

@@ -21,7 +21,7 @@ from atoll.pb import control_pb2 as pb
 from atoll.pb import control_pb2_grpc
 from atoll.watching.phrases import time_tag
 from atoll_launcher import exit_codes
-from atoll_launcher.exit_codes import LauncherError, NoJob
+from atoll_launcher.exit_codes import LauncherError, NoAnswer, NoJob
 from atoll_launcher.watch.events import Event, Kind, Value
 from atoll_launcher.watch.verdict import (
     LocalVerdict,
@@ -167,8 +167,8 @@ def unreachable(address: str, error: grpc.aio.AioRpcError) -> LauncherError:
     """Returns the error to raise when no coordinator answers at `address`."""
     if error.code() in _NO_ANSWER_CODES:
         text = f"check the address, and that the job still runs (atoll doctor {address})"
-    else:
-        text = f"is it a coordinator of atoll? ({error.code().name.lower()})"
+        return NoAnswer(f"no coordinator at {address}: {text}", exit_codes.CANNOT_JOIN)
+    text = f"is it a coordinator of atoll? ({error.code().name.lower()})"
     return NoJob(f"no coordinator at {address}: {text}", exit_codes.CANNOT_JOIN)
 
 
@@ -181,7 +181,7 @@ async def connection_error(
     for address in parse_addresses(addresses) if error.code() in _NO_ANSWER_CODES else ():
         why = await asyncio.to_thread(explain_refusal, address, identity, now=datetime.now(UTC))
         if why is not None:
-            return LauncherError(
+            return (LauncherError if why.is_certain else NoAnswer)(
                 f"the coordinator at {address} refused this client: {why}", exit_codes.CANNOT_JOIN
             )
     return unreachable(addresses, error)
@@ -225,7 +225,7 @@ async def find_leader(
                     if reply.leader
                     else "etcd may be down"
                 )
-                standby = LauncherError(
+                standby = NoAnswer(
                     f"no leader at {addresses}: {address} stands by; {text}",
                     exit_codes.CANNOT_JOIN,
                 )
@@ -285,13 +285,15 @@ class Observer:
         before_event: Callable[[Event], Awaitable[None]] | None = None,
         after: int = 0,
         identity: Identity | None = None,
+        stranded: Callable[[], str] = str,
     ) -> None:
         """Only events with numbers above `after` are passed on.
 
-        `before_event` is awaited for each of them in order, so it can delay one.
+        `before_event` is awaited for each of them in order, so it can delay one. `stranded` says
+        why local islands cannot train without the coordinator, if they cannot.
         """
         self._identity = identity
-        self._before_event = before_event
+        self._before_event, self._stranded = before_event, stranded
         self._route = CoordinatorRoute(parse_addresses(address))
         self._on_event = on_event
         self._on_status = on_status
@@ -306,6 +308,8 @@ class Observer:
         self._status_requested_s = -FRESH_S
         self._is_default_job: dict[str, bool] = {}  # by address
         self._verdict_key: tuple[object, ...] = ()  # of the last verdict event
+        self.last_status: pb.StatusReply | None = None
+        """The leader's last answer, however old."""
         self.departures: dict[str, str] = {}
         """When and why each departed island left."""
         self.verdict: LocalVerdict | None = None
@@ -333,7 +337,7 @@ class Observer:
             self._latest = None
             self._route.failed(status.leader)
             return None
-        self._latest = status
+        self._latest = self.last_status = status
         now_s = time.time()
         for peer in status.peers:
             raw = peer.report.SerializeToString(deterministic=True)
@@ -352,6 +356,11 @@ class Observer:
             self._on_event(Event(kind=Kind.VIEW, time_s=now_s, fields=fields))
         self._is_first_status = False
         return status
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether a leader has answered the last request for the status."""
+        return self._latest is not None
 
     async def catch_up(self) -> None:
         """Waits until the events up to the last status have been passed on, while they flow."""
@@ -439,7 +448,9 @@ class Observer:
                 answered_s = time.time()
                 self._on_reconnect()
             elif (now_s := time.time()) - answered_s > UNANSWERED_S and not self._is_stopping:
-                self.verdict = no_coordinator_verdict(self._watched, answered_s, now_s)
+                self.verdict = no_coordinator_verdict(
+                    self._watched, answered_s, now_s, self._stranded()
+                )
                 self._announce(self.verdict, self.verdict.head.level, now_s)
             await asyncio.sleep(POLL_S)
             await self._channels.close_replaced()
@@ -452,7 +463,10 @@ class Observer:
         ):
             self._is_disconnected = True
             address = self._watched
-            self._note(f"the coordinator at {address} does not answer; the islands go on")
+            self._note(
+                f"the coordinator at {address} does not answer; the islands go on for as long "
+                "as they all reach one another"
+            )
 
     def _on_reconnect(self) -> None:
         if self._is_disconnected:

@@ -96,15 +96,26 @@ def hanging_islands(verdict: pb.Verdict) -> dict[str, float]:
     }
 
 
-def no_coordinator_verdict(address: str, since_s: float, now_s: float) -> LocalVerdict:
-    """Returns the verdict on a job whose coordinator has not answered since `since_s`."""
+def no_coordinator_verdict(
+    address: str, since_s: float, now_s: float, stranded: str = ""
+) -> LocalVerdict:
+    """Returns the verdict on a job whose coordinator has not answered since `since_s`. `stranded`
+    says why the local islands wait for it, if they do."""
+    effect = "No island can join, and the loss of one halts the others until it answers"
+    if stranded:
+        effect = f"Training stands still here until it answers, because {stranded}"
     text = (
-        f"The coordinator has not answered since {time_tag(since_s)}: islands train on, but "
-        "none can join, and the next loss of one halts the job"
+        f"The coordinator has not answered since {time_tag(since_s)}: it has ended, or a line "
+        f"is down. {effect}"
     )
     advice = f"atoll doctor {address}  # if it has died, start it again with the same --store"
-    head = VerdictLine(level="alarm", text=fill_times(text, now_s), advice=advice)
-    return LocalVerdict(head=head, progress="", key=("unknown", "coordinator"), is_well=False)
+    return LocalVerdict(
+        head=VerdictLine(level="alarm", text=fill_times(text, now_s), advice=advice),
+        progress="",
+        stands_still=bool(stranded),
+        key=("unknown", "coordinator", *(["still"] if stranded else [])),
+        is_well=False,
+    )
 
 
 def local_verdict(verdict: pb.Verdict, address: str) -> LocalVerdict | None:

@@ -29,6 +29,9 @@ class SaveStatus:
         problem: Why `round` could not be stored at some location.
         orders: How many orders it has taken up.
         is_coming_back: Whether it is out of the job after an outage, and on its way back.
+        stranded: Why it cannot train until the coordinator answers, if it cannot.
+        islands: The number of islands that it reached last, its own included.
+        is_leaving: Whether it was asked to leave.
     """
 
     island: str = ""
@@ -47,6 +50,9 @@ class SaveStatus:
     problem: str = ""
     orders: int = 0
     is_coming_back: bool = False
+    stranded: str = ""
+    islands: int = 0
+    is_leaving: bool = False
 
 
 def describe_progress(busy: Sequence[SaveStatus]) -> str:

@@ -22,6 +22,7 @@ from atoll.activity import SAMPLE_S, Activity
 from atoll.config import parse_addresses
 from atoll.control.channel import on_loop_error
 from atoll.control.engine_driver import EngineCommand, EngineDriver
+from atoll.control.first_contact import QUIET_S, waiting_notice
 from atoll.control.forked import close_in_children
 from atoll.control.membership import Membership
 from atoll.control.renewing import coordinators as signer_at
@@ -31,6 +32,7 @@ from atoll.membership.messages import Departure, Endpoint, Heartbeat, PeerId, Re
 from atoll.membership.peer import PeerMachine
 from atoll.membership.peer_events import (
     AppDrain,
+    AppEnd,
     AppHolding,
     AppLeave,
     AppMeasure,
@@ -185,18 +187,28 @@ class ControlClient:
         self._thread = threading.Thread(target=self._run, name="atoll-control", daemon=True)
         self._thread.start()
         try:
-            self.wait(
-                lambda state: state.connected and self._engine is not None, self._connect_timeout_s
-            )
-        except errors.DeadlineExceeded:
-            self.close()
-            raise self._diagnose_timeout() from None
-        except errors.AtollError:
+            self._await_welcome()
+        except BaseException:
             self.close()
             raise
         close_in_children(parse_addresses(self._coordinator))
 
-    def _diagnose_timeout(self) -> errors.CannotJoin:
+    def _await_welcome(self) -> None:
+        deadline_s, has_spoken = time.monotonic() + self._connect_timeout_s, False
+        while True:
+            with contextlib.suppress(errors.DeadlineExceeded):
+                slice_s = min(QUIET_S, deadline_s - time.monotonic())
+                self.wait(lambda state: state.connected and self._engine is not None, slice_s)
+                return
+            is_over = time.monotonic() >= deadline_s
+            error = self._diagnose_timeout(accepts_doubt=is_over)
+            if error.final or is_over:
+                raise error
+            if not has_spoken and self._machine.shard == 0 and not self._membership.connected:
+                has_spoken = True
+                logger.warning("%s", waiting_notice(self._coordinator, self._connect_timeout_s))
+
+    def _diagnose_timeout(self, *, accepts_doubt: bool) -> errors.CannotJoin:
         """Returns the most specific explanation of why joining timed out."""
         from atoll.trust.refusals import explain_refusal
 
@@ -209,7 +221,7 @@ class ControlClient:
             )
         for address in parse_addresses(self._coordinator):
             why = explain_refusal(address, self._identity, now=datetime.now(UTC))
-            if why is not None:
+            if why is not None and (why.is_certain or accepts_doubt):
                 return errors.CannotJoin(
                     f"the coordinator of job '{job}' at {address} does not let this island in: "
                     f"{why}",
@@ -272,6 +284,10 @@ class ControlClient:
     def drain(self, message: str) -> None:
         """Makes this island leave after its current round, and sets `Membership.draining`."""
         self._post(AppDrain(message=message))
+
+    def end(self, error: errors.AtollError) -> None:
+        """Ends this peer's part in the job with `error`, without telling the coordinator."""
+        self._post(AppEnd(error=error))
 
     def membership(self) -> Membership:
         """Returns the newest snapshot."""
@@ -343,6 +359,7 @@ class ControlClient:
         self._stream.open()
         signer = signer_at(lambda: parse_addresses(self._coordinator))
         renewing = asyncio.create_task(keep_renewed(self._identity, signer))
+        revoked = asyncio.create_task(self._end_if_revoked())
         ticked_s = sampled_s = time.monotonic()
         while not self._finish.is_set():
             self._stream.check()
@@ -356,9 +373,14 @@ class ControlClient:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._finish.wait(), TICK_S)
         renewing.cancel()
+        revoked.cancel()
         await self._stream.close()
         if self._driver is not None and self._loop is not None:
             self._driver.detach(self._loop)
+
+    async def _end_if_revoked(self) -> None:
+        why = await self._stream.wait_for_revocation(lambda: self._machine.connected)
+        self._drive(AppEnd(error=errors.Expelled(Departure.REVOKED.value, why)))
 
     def _drive(self, event: PeerEvent) -> None:
         if isinstance(event, MessageReceived) and isinstance(event.message, Heartbeat):

@@ -12,6 +12,8 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+REVOCATION_S = 5.0
+"""A peer without a stream asks this often whether it is refused for good."""
 FLUSH_S = 1.0
 """The final messages get this long to reach the coordinator."""
 
@@ -81,6 +85,19 @@ class CoordinatorStream:
             self._task = None
         delay_s = max(0.0, at_s - time.monotonic())
         self._reopen_timer = asyncio.get_running_loop().call_later(delay_s, self.open)
+
+    async def wait_for_revocation(self, is_connected: Callable[[], bool]) -> str:
+        """Returns the coordinator's words once it refuses a certificate that was revoked while this
+        peer was away. To gRPC that looks like a line that is still down."""
+        from atoll.trust.refusals import explain_refusal
+
+        while True:
+            await asyncio.sleep(REVOCATION_S)
+            if self._identity is not None and not is_connected():
+                ask = partial(explain_refusal, self._coordinator, self._identity)
+                why = await asyncio.to_thread(ask, now=datetime.now(UTC))
+                if why is not None and why.text.endswith("was revoked"):
+                    return why.text
 
     async def close(self) -> None:
         """Closes the stream permanently, after up to `FLUSH_S` for the queued messages."""

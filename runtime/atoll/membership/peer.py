@@ -56,6 +56,7 @@ from atoll.membership.messages import (
 )
 from atoll.membership.peer_events import (
     AppDrain,
+    AppEnd,
     AppHolding,
     AppLeave,
     AppMeasure,
@@ -285,6 +286,8 @@ class PeerMachine:
                 self._leave(reason)
             case AppDrain(message=text):
                 self._drain(text)
+            case AppEnd(error=error):
+                self._end(error)
             case AppReport(report=report):
                 self._news = report if isinstance(report, CourseNews) else self._news
                 self._send(report)

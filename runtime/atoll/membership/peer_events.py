@@ -133,6 +133,13 @@ class AppDrain:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AppEnd:
+    """The program stops waiting for the coordinator, and its ops fail with `error`."""
+
+    error: AtollError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AppReport:
     report: Report | CourseNews
 
@@ -175,6 +182,7 @@ PeerEvent = (
     | AppSteps
     | AppLeave
     | AppDrain
+    | AppEnd
     | AppReport
     | AppMeasure
     | AppObservedRates

@@ -78,12 +78,13 @@ class Steps:
     def count_to(self, total: int) -> Iterator[int]:
         """Implements `FaultTolerantDDP.steps`."""
         session = self._session
-        session.progress.limits = Limits(steps=total)
+        session.progress.limits, session.progress.is_at_limit = Limits(steps=total), False
         while self.round < total and not self.job.island.any(Topic.TIME, session.leaving):
             turn = self.turn
             yield self.round
             if self.turn == turn:
                 self.end_round()
+        session.progress.is_at_limit = self.round >= total
         self.finish()
         session.activity.advanced("past its training loop", WORK_LIMIT_S)
 

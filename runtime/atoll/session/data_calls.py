@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from atoll.config import SessionSettings
     from atoll.session.comeback import Comeback
     from atoll.session.draws import Draws
-    from atoll.session.progress import AttachedMethod
+    from atoll.session.progress import AttachedMethod, Progress
     from atoll.session.trainings import Training
 
 logger = logging.getLogger(__name__)
@@ -61,6 +61,8 @@ class DataHost(StreamSession, SiteSession, Protocol):
     draws: Draws
     training: Training
 
+    @property
+    def progress(self) -> Progress: ...
     @property
     def shard(self) -> int: ...
     @property
@@ -175,11 +177,13 @@ class DataCalls:
         def loop(limits: Limits) -> Iterator[Any]:
             activity = self._session.collectives.activity
             activity.trains()
-            began = method.steps_taken
+            began, progress = method.steps_taken, self._session.progress
+            progress.is_at_limit = False
             if self._session.training.is_over:
                 self._pass_through(method, request.dataset, steering)
                 return
             yield from run(steering, limits)
+            progress.is_at_limit = not self._has_left
             before, self._ended = self._ended, _Loop(limits, plan, method.steps_taken > began)
             if self._ended.is_skipped_after(before) and not (self._has_left or self._session.shard):
                 logger.warning(

@@ -62,6 +62,8 @@ class Ending:
         """Whether the script's thread should add the island's own state at its next step."""
         self.is_copying = False
         """Whether it is doing so."""
+        self.stranded, self.islands = "", 0
+        """What the launcher is told of `Stranding`."""
         self._settings, self._island, self._client = settings, island, client
         self._socket: socket.socket | None = None
         self._thread: threading.Thread | None = None
@@ -153,20 +155,21 @@ class Ending:
             membership, now_s = self._client.membership(), time.monotonic()
             had_ended, self.has_ended = self.has_ended, membership.ended is not None
             if self.has_ended and not had_ended and self.may_hold_the_last_copy:
-                self._store()
+                self.store()
             if membership.draining and store_at_s is None:
                 store_at_s = now_s + _LEAVE_S
             if store_at_s is not None and now_s >= store_at_s:
                 store_at_s = math.inf
-                self._store()
+                self.store()
             if orders := self._receive():
                 if statuses.END in orders and self.last.committed is not None:
                     self._client.leave(Departure.DRAINED, _LEAVE_S)
-                self._store()
+                self.store()
                 self._orders += len(orders)
             self._send()
 
-    def _store(self) -> None:
+    def store(self) -> None:
+        """Starts to store the last committed round. Thread: any."""
         committed = self.last.committed
         self.wants_own = committed is not None and not committed.is_own_taken
         self.last.store()
@@ -191,6 +194,9 @@ class Ending:
             is_elastic=self._is_elastic,
             is_busy=status.is_busy or awaits_own,
             orders=self._orders,
+            stranded=self.stranded,
+            islands=self.islands,
+            is_leaving=bool(self._client.membership().draining),
             is_coming_back=self._is_coming_back(),
         )
         repeats = status.is_busy or status.is_coming_back

@@ -4,11 +4,13 @@ SIGTERM (from a spot notice, or from an exiting `atoll run`) and `atoll drain` h
 `Session.batches` stops after the current round, and the island leaves the view. Other training
 loops check `Session.leaving`. After three quarters of `leave_s` the island leaves even in
 mid-round. The process exits when `leave_s` has elapsed and its last round is stored, or on a
-second SIGTERM.
+second SIGTERM. A script that SIGTERM has cut short runs to its end, and then says so.
 """
 
 from __future__ import annotations
 
+import atexit
+import ctypes
 import mmap
 import os
 import signal
@@ -21,6 +23,7 @@ from typing import TYPE_CHECKING
 from atoll.membership.messages import Departure
 
 if TYPE_CHECKING:
+    from atoll.config import SessionSettings
     from atoll.session import Session
 
 _CHANNEL = 7
@@ -45,6 +48,21 @@ def departure_reason(error: BaseException | None, leaving: bool) -> Departure:
         return Departure.DRAINED
     # The distinction matters only to operators: a crash must not be shown as "finished".
     return Departure.FINISHED if is_success(error) else Departure.CRASHED
+
+
+def report_cut(cut_short: Callable[[], str], settings: SessionSettings) -> None:
+    """Keeps an exiting script from looking finished if `cut_short` says where SIGTERM ended its
+    loop. Under `atoll run`, the launcher's last lines and exit code speak for it."""
+    if not (where := cut_short()):
+        return
+    if settings.shard == 0:
+        sys.stderr.write(f"atoll: SIGTERM has ended training here {where}; it is NOT finished\n")
+    if settings.launcher_socket is None:
+        # Python's exit hooks cannot set the code, and `os._exit` would leave files unflushed. The C
+        # library runs these after the interpreter has ended, the last one first.
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(128 + signal.SIGTERM), None)
+        libc["__cxa_atexit"](libc["fflush"], None, None)
 
 
 class LeaveDecision:
@@ -76,6 +94,8 @@ class SigtermNotice:
         self, drain: Callable[[str], None], leave_s: float, save: Callable[[], bool] = bool
     ) -> None:
         """`save` runs before a forced exit. It returns whether the program was waiting for it."""
+        self.at_exit: Callable[[], None] = lambda: None
+        """Runs when the process exits after a SIGTERM."""
         self._drain, self._save = drain, save
         self._leave_s = leave_s
         self._first_signal_s: float | None = None
@@ -106,11 +126,16 @@ class SigtermNotice:
         if self._first_signal_s is None:
             self._first_signal_s = now_s
             self._drain("SIGTERM")
+            atexit.register(self._on_exit, os.getpid())
             self._timer = threading.Timer(self._leave_s, self._force_exit)
             self._timer.daemon = True
             self._timer.start()
         elif now_s - self._first_signal_s > SIGTERM_DEBOUNCE_S:
             _exit_by_signal()
+
+    def _on_exit(self, pid: int) -> None:
+        if os.getpid() == pid:
+            self.at_exit()
 
     def _force_exit(self) -> None:
         assert self._timer is not None  # This is its thread, and `close` sets its event.

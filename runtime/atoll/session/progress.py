@@ -40,6 +40,8 @@ class Progress:
     differed between the island's processes."""
     limits: Limits = field(default_factory=Limits)
     """The round and epoch limits of the current `Session.batches` call."""
+    is_at_limit: bool = False
+    """Whether the last training loop has reached its limit, so that no signal can cut it short."""
     fence_s: float = 0.0
     """How long the last view change blocked new ops."""
     _ended_s: float = 0.0

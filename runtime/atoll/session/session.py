@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from atoll import errors
@@ -27,10 +28,11 @@ from atoll.session.data_calls import DataCalls, DataRequest
 from atoll.session.draws import Draws
 from atoll.session.ending import Ending
 from atoll.session.floor import Floor
-from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, is_success
+from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, is_success, report_cut
 from atoll.session.opening import open_session
 from atoll.session.progress import AttachedMethod, MethodState
 from atoll.session.siblings import Sibling
+from atoll.session.stranded import Stranding
 from atoll.session.torchrun import as_island
 from atoll.session.trainings import Training, next_training
 from atoll.state.holders import HolderTracker
@@ -67,8 +69,9 @@ def join(settings: Mapping[str, object] | None = None) -> Session:
 
     Raises:
         ConfigError: A setting is unknown or invalid.
-        CannotJoin: The coordinator is unreachable or refuses the island, for example because it has
-            already joined. If uncaught, this ends the script with a one-line message.
+        CannotJoin: The coordinator refuses the island, for example because it has already joined,
+            or has not answered within `connect_timeout_s`, which is unbounded by default. If
+            uncaught, this ends the script with a one-line message.
     """
     if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "true"):
         raise errors.ConfigError(
@@ -108,6 +111,9 @@ class Session(Connection):
             settings, self._client.membership, self._ending, self.activity, self._reporter
         )
         self._checkpoints.only_reads = self.training.is_over
+        self._stranding = Stranding(
+            settings, self.activity, store=self._ending.store, end=self._client.end
+        )
         least = 1 if settings.coordinator is None else settings.min_members
         self._floor = Floor(least, self._client, self.activity)
         self._state: StateSync | None = None
@@ -511,6 +517,21 @@ class Session(Connection):
             self.close()
         return has_trained
 
+    def _check_deadlines(self) -> None:
+        if self._collectives is not None:
+            stranding, round_ = self._stranding, self._reporter.now.round
+            is_done = self._closed or self.progress.is_at_limit
+            stranding.sample(self._client.membership(), round_, time.monotonic(), is_done=is_done)
+            self._ending.stranded, self._ending.islands = stranding.cause, stranding.islands
+        super()._check_deadlines()
+
+    def _cut_short(self) -> str:
+        """Returns how far training had come, unless its loop has reached its limit."""
+        if self.progress.is_at_limit:
+            return ""
+        unit = getattr(self._checkpoints.saved, "counts", "round")
+        return f"after {unit} {self._reporter.now.round}"
+
     def _close_at_exit(self, error: BaseException | None) -> None:
         self._close(Departure.DRAINED if self.leaving else Departure.CRASHED, error=error)
 
@@ -540,7 +561,7 @@ class Session(Connection):
         self, reason: Departure, timeout_s: float, error: BaseException | None
     ) -> None:
         is_live = self._client.membership().ended is None
-        is_asked = isinstance(error, errors.SessionClosed | KeyboardInterrupt)
+        is_asked = isinstance(error, errors.SessionClosed | errors.CannotJoin | KeyboardInterrupt)
         is_asked |= isinstance(error, errors.Expelled) and error.reason == Departure.REGROUPED.value
         has_ended_loop = is_live and is_success(error) and not self.leaving and self.shard == 0
         if has_ended_loop and (steps := getattr(self._method, "unfinished_steps", 0)):
@@ -583,6 +604,7 @@ class Session(Connection):
         self._sigterm = SigtermNotice(
             self._client.drain, self.settings.leave_s, self._ending.before_forced_exit
         )
+        self._sigterm.at_exit = partial(report_cut, self._cut_short, self.settings)
         try:
             self._open()
             self._checkpoints.open(self.island, self._metrics, self.sibling.processes)

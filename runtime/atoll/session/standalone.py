@@ -91,6 +91,9 @@ class StandaloneClient:
     def drain(self, message: str) -> None:
         self._membership = replace(self._membership, draining=message)
 
+    def end(self, error: errors.AtollError) -> None:
+        """Does nothing, because no coordinator is waited for."""
+
     def leave(self, reason: Departure, timeout_s: float) -> bool:
         return True
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 import logging
 import re
 import socket
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -38,9 +39,10 @@ def as_island(
             "this island stores no checkpoint and no final model; set ATOLL_CHECKPOINT_URL to a "
             "folder or a bucket"
         )
+    is_named = env.get("ATOLL_JOB") or "job" in overrides
     return replace(
         settings,
-        job=settings.job if env.get("ATOLL_JOB") or "job" in overrides else _job(settings),
+        job=settings.job if is_named else _job(settings, speaks=env["RANK"] == "0"),
         island=settings.island or _name(settings, env),
         shard=int(env["RANK"]),
         shards=shards,
@@ -58,22 +60,30 @@ def _name(settings: SessionSettings, env: Mapping[str, str]) -> str:
     return re.sub(r"[^A-Za-z0-9]+", "-", f"{host}-{env['MASTER_PORT']}")
 
 
-def _job(settings: SessionSettings) -> str:
+def _job(settings: SessionSettings, *, speaks: bool) -> str:
     """Returns the job of the certificate or, as `atoll run --join` does, of the coordinator."""
     import grpc
 
     from atoll.control.channel import CHANNEL_OPTIONS
+    from atoll.control.first_contact import QUIET_S, waiting_notice
     from atoll.pb import control_pb2, control_pb2_grpc
+    from atoll.trust.refusals import explain_refusal
 
     if (identity := identity_of(settings)) is not None:
         return identity.checked(datetime.now(UTC)).job
     addresses = parse_addresses(settings.coordinator or "")
-    timeout_s = settings.connect_timeout_s / len(addresses)
-    for address in addresses:
-        with (
-            contextlib.suppress(grpc.RpcError),
-            grpc.insecure_channel(address, CHANNEL_OPTIONS) as channel,
-        ):
-            status = control_pb2_grpc.CoordinatorStub(channel).Status
-            return str(status(control_pb2.StatusRequest(), timeout_s, wait_for_ready=True).job)
+    deadline_s = time.monotonic() + settings.connect_timeout_s
+    for attempt, address in enumerate(itertools.cycle(addresses), 1):
+        timeout_s = min(QUIET_S, settings.connect_timeout_s) / len(addresses)
+        try:
+            with grpc.insecure_channel(address, CHANNEL_OPTIONS) as channel:
+                status = control_pb2_grpc.CoordinatorStub(channel).Status
+                return str(status(control_pb2.StatusRequest(), timeout_s, wait_for_ready=True).job)
+        except grpc.RpcError as error:
+            is_silent = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        is_refused = not is_silent or explain_refusal(address, None, now=datetime.now(UTC))
+        if is_refused or time.monotonic() >= deadline_s:
+            break
+        if attempt == len(addresses) and speaks:
+            logger.warning("%s", waiting_notice(",".join(addresses), settings.connect_timeout_s))
     return settings.job  # Joining will explain why no coordinator answers.

@@ -22,12 +22,14 @@ def fetch_authority(token: Token, *, timeout_s: float) -> tuple[str, bytes]:
 
     Raises CannotJoin when no address answers in time, or one answers with another authority.
     """
-    problems = []
+    problems, is_silent = [], False
     for address in parse_addresses(token.enroll):
         try:
             pem = _download(address, timeout_s)
         except OSError as error:
             problems.append(f"{address}: {error.strerror or error}")
+            # A forwarded port with nobody behind it hangs up; any other TLS error is an answer.
+            is_silent |= not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError)
             continue
         if not pem:
             problems.append(f"{address}: it signs no certificates; start it with --authority")
@@ -41,7 +43,8 @@ def fetch_authority(token: Token, *, timeout_s: float) -> tuple[str, bytes]:
         return address, trusted
     raise CannotJoin(
         f"no coordinator of job '{token.job}' answers: {'; '.join(problems)}; "
-        "check that it runs there and that the address is reachable from here"
+        "check that it runs there and that the address is reachable from here",
+        retry=is_silent,
     )
 
 

@@ -44,6 +44,8 @@ class Refusal:
 
     text: str
     step: str
+    is_certain: bool = True
+    """False if a forwarded port with nobody behind it would look the same."""
 
     def __str__(self) -> str:
         return f"{self.text}; {self.step}" if self.step else self.text
@@ -119,6 +121,7 @@ def _explain_handshake_failure(reason: str, identity: Identity | None) -> Refusa
         return Refusal(
             text="this client has a certificate, but the server does not use TLS",
             step="if the job has no certificates, leave yours out (--tls, ATOLL_TLS_DIR)",
+            is_certain=reason != "UNEXPECTED_EOF_WHILE_READING",
         )
     text = _ALERTS.get(reason, f"the handshake failed ({reason.lower() or 'no reason given'})")
     return Refusal(text=text, step=NEW_CERTIFICATE_ADVICE)

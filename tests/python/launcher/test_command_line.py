@@ -104,7 +104,8 @@ def test_fork_support_of_grpc_is_refused(script, monkeypatch, run_cli):
 
 
 @pytest.mark.parametrize("command", [["status"], ["run", "--join"]])
-def test_a_missing_coordinator_gives_exit_code_3(command, script, run_cli):
+def test_a_missing_coordinator_gives_exit_code_3(command, script, run_cli, monkeypatch):
+    monkeypatch.setenv("ATOLL_REJOIN_TIMEOUT_S", "0")  # A joiner would wait for it.
     address = f"127.0.0.1:{free_port()}"
     rest = [script] if "run" in command else []
     code, _, err = run_cli(*command, address, *rest)

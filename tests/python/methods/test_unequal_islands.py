@@ -80,8 +80,8 @@ class Sites:
             assert time.monotonic() < deadline, self.logs()
             time.sleep(0.1)
 
-    def finish(self):
-        self.until(lambda: set(self.codes()) == {0})
+    def finish(self, code=0):
+        self.until(lambda: set(self.codes()) == {code})
         return self
 
     def final_digests(self):
@@ -206,7 +206,7 @@ def test_islands_join_and_are_killed(sites, inside, sizes):
     trains("d", 2)
     for island in "dc":
         os.kill(here.islands[island][-1].pid, signal.SIGTERM)
-    here.finish()
+    here.finish(128 + signal.SIGTERM)
 
     digests, drawn, used = defaultdict(set), defaultdict(list), defaultdict(list)
     for one in here.records("digest"):

@@ -1,0 +1,150 @@
+"""A coordinator that is late, gone for a while or gone for good, and sites that end apart."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from ending_jobs import FOREVER, SCRIPT, Run
+
+import forked
+from launched import DEADLINE_S, atoll, until
+from ports import free_port
+
+pytestmark = pytest.mark.processes
+
+SLOW = "time.sleep(0.01)"
+IMPATIENT = "import atoll.session.stranded as stranded; stranded.LOST_S = 1"
+
+
+@pytest.fixture
+def started():
+    """Starts processes, and kills them at the end."""
+    with contextlib.ExitStack() as stack:
+
+        def keep(process):
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+            return process
+
+        yield keep
+
+
+def coordinator(folder, port, *flags):
+    words = ["coordinator", "--job=reef", f"--listen=127.0.0.1:{port}", *flags]
+    return forked.start(["-m", "atoll_launcher", *words], log=folder / "coordinator", cwd=folder)
+
+
+def printed(run, label):
+    return re.search(rf"^to {label}: (.+)$", run.log(), re.M)[1]
+
+
+def paste(line, folder, log):
+    """Runs a printed line in a shell, which ends with its last command."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    with (folder / log).open("w") as out:
+        options = {"cwd": folder, "env": os.environ | {"PATH": path}, "stdout": out, "stderr": out}
+        return subprocess.Popen(["bash", "-c", line], **options)
+
+
+def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp_path, started):
+    assert atoll("certs", "init", "--job=reef", cwd=tmp_path).returncode == 0
+    port, certs, sites = free_port(), tmp_path / "certs", {}
+    address = f"127.0.0.1:{port}"
+    for name in ("palm", "kelp", "dune"):
+        token = atoll("token", f"--dir={certs}", f"--enroll={address}", f"--island={name}").stdout
+        options = {"TOKEN": token.strip(), "REJOIN_TIMEOUT_S": 600 if name == "palm" else 4}
+        options |= {"CONNECT_TIMEOUT_S": DEADLINE_S, "start": IMPATIENT}
+        step = f"{SLOW}; os.path.exists('../moved') and session.drain('enough')"
+        flags = f"--join={address}"
+        sites[name] = run = Run(tmp_path / name, "DiLoCo", FOREVER, flags, step=step, **options)
+        started(run.process)
+    palm, kelp, dune = sites.values()
+    palm.until(lambda: "no coordinator answers" in palm.log())
+    trust = [f"--tls={certs}/coordinator", f"--authority={certs}", "--min-islands=3"]
+    first = started(coordinator(tmp_path, port, *trust))
+    palm.until(lambda: palm.round > 3)
+    assert (palm.log().count("no coordinator answers"), len(palm.events("started"))) == (1, 1)
+
+    first.kill()
+    dune.process.kill()
+    palm.until(lambda: "waiting for the coordinator" in palm.log())
+    round_, _ = kelp.ends(3)
+    palm.process.terminate()
+    assert palm.ends(143)[0] >= palm.round >= round_ - 1
+    for run in (palm, kelp):
+        assert "the job may have gone on without" in run.log()
+        assert not re.search("to export|to resume", run.log())
+        assert len(run.events("started")) == 1
+    assert "gave up after 4 s (ATOLL_REJOIN_TIMEOUT_S)" in kelp.log().splitlines()[-1]
+
+    (tmp_path / "moved").touch()
+    started(paste(printed(palm, "start one here"), palm.folder, "new-coordinator"))
+    until(lambda: "listening on" in (palm.folder / "new-coordinator").read_text(), "its start")
+    elsewhere = printed(kelp, "join one elsewhere").replace("HOST:PORT", address)
+    line, _, making = elsewhere.partition("  # TOKEN, on that machine: ")
+    assert paste(making, palm.folder, "token").wait(DEADLINE_S) == 0
+    line = line.replace("=TOKEN", f"={(palm.folder / 'token').read_text().strip()}")
+    lines = {palm: printed(palm, "join the one here"), kelp: line}
+    again = {run: started(paste(line, run.folder, "again")) for run, line in lines.items()}
+    for run, process in again.items():
+        assert process.wait(2 * DEADLINE_S) == 0, (run.folder / "again").read_text()
+        assert run.notes("began")[-1]["round"] >= round_
+        assert run.notes("began")[-1]["has_moments"]
+
+
+@pytest.mark.parametrize("kind", ["DiLoCo --nproc-per-node=2", "replicas"])
+def test_an_op_outlasts_its_timeout_and_goes_on_with_the_coordinator(tmp_path, started, kind):
+    port, (kind, _, flags) = free_port(), kind.partition(" ")
+    options = {"start": "import atoll.session.stranded as stranded; stranded.LOST_S = 4"}
+    options |= {"step": SLOW, "OP_TIMEOUT_S": 3, "CHECKPOINT_EVERY": FOREVER}
+    first = started(coordinator(tmp_path, port, "--store=job.db", "--min-islands=2"))
+    flags = f"--join=127.0.0.1:{port} --islands=2 --max-restarts=0 {flags}"
+    with Run(tmp_path, kind, FOREVER, flags, **options) as run:
+        run.until(lambda: run.round > 3)
+        first.kill()
+        first.wait()
+        lost, survivor = sorted(run.alive())
+        os.kill(run.alive()[lost][0], signal.SIGKILL)
+        run.until(lambda: f"no exchange can end without {lost}" in run.log())
+        run.until(lambda: any((tmp_path / "checkpoints").rglob("round-*")))
+        stuck_at = run.round
+        started(coordinator(tmp_path, port, "--store=job.db"))
+        run.until(lambda: run.round > stuck_at + 2)
+        assert list(run.alive()) == [survivor]
+
+
+def test_a_site_that_leaves_does_not_offer_its_round_and_a_host_stops_the_job(tmp_path):
+    with Run(tmp_path / "host", "DiLoCo", FOREVER, "--min-islands=3", step=SLOW) as host:
+        first, last = (
+            Run(tmp_path / name, "DiLoCo", FOREVER, f"--join={host.address}", step=SLOW)
+            for name in ("first", "last")
+        )
+        with first, last:
+            first.until(lambda: first.round)
+            first.process.terminate()
+            first.ends(0)
+            host.process.terminate()
+            host.ends(143)
+            last.ends(5)
+    assert "(the job goes on without" in first.log().splitlines()[-1]
+    assert "(the job went on " in host.log().splitlines()[-1]
+    assert "--min-islands=2 " in printed(host, "resume together with the other sites")
+    assert ["to export" in run.log() for run in (first, host, last)] == [False, False, True]
+
+
+@pytest.mark.parametrize(("when", "code"), [("step", 143), ("loop", 0)])
+def test_a_script_that_sigterm_cuts_short_does_not_look_finished(tmp_path, when, code):
+    once = "if not session.leaving: import signal; os.kill(os.getpid(), signal.SIGTERM)"
+    unflushed = "start=import builtins; builtins.file = open('late', 'w'); file.write('kept')"
+    env = os.environ | {"ATOLL_ISLAND": "palm", "RANK": "0", "WORLD_SIZE": "1"}
+    done = forked.run([SCRIPT, "DiLoCo", 5, f"{when}={once}", unflushed], cwd=tmp_path, env=env)
+    assert done.returncode == code, done.stderr
+    assert ("after round 1; it is NOT finished" in done.stderr) == bool(code)
+    assert (tmp_path / "late").read_text() == "kept"

@@ -1,0 +1,86 @@
+"""A launcher's last lines offer its round as the result only if it is the job's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from atoll.checkpoint.status import SaveStatus
+from atoll.pb import control_pb2 as pb
+from atoll_launcher.islands.continuing import Invocation, Move
+from atoll_launcher.islands.standing import Fate, standing_of
+from atoll_launcher.islands.stored import Stored
+from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.remote.stored_on_hosts import StoredOnHosts
+
+DRAINED, STOPPED, FINISHED = pb.DEPARTURE_DRAINED, pb.DEPARTURE_STOPPED, pb.DEPARTURE_FINISHED
+JOINS = Invocation(
+    options=["run", "--join=old:7000", "--tls", "certs/palm", "--notify", "https://secret"],
+    script=["train.py", "--join", "its own"],
+    variables={"ATOLL_TOKEN": "used", "ATOLL_TLS_DIR": "/certs/palm", "ATOLL_LEAVE_S": "90"},
+)
+
+
+def status(stage, round_, own, other):
+    """An island is a member in some state, or has departed for a reason. `own` went first."""
+    reply = pb.StatusReply(round=round_, verdict=pb.Verdict(stage=stage))
+    for name, fate, ago_s in (("own", own, 2.0), ("other", other, 1.0)):
+        if isinstance(fate, str):
+            reply.peers.add(info=pb.PeerInfo(id=name.encode(), island=name), state=fate)
+            reply.members.append(name.encode())
+        elif fate is not None:
+            reply.departed.add(island=name, reason=fate, ago_s=ago_s)
+    return reply
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_answered", "fate", "offers"),
+    [
+        (status("finished", 7, FINISHED, FINISHED), True, Fate.NOTHING, "export resume"),
+        (status("training", 7, FINISHED, "member"), True, Fate.NOTHING, "export resume"),
+        (status("training", 5, FINISHED, "member"), False, Fate.NOTHING, "export resume"),
+        (status("training", 9, FINISHED, "member"), True, Fate.GOES_ON, "rejoin"),
+        (status("training", 7, DRAINED, "member"), True, Fate.GOES_ON, "rejoin"),
+        (status("waiting", 7, DRAINED, DRAINED), True, Fate.NOTHING, "export resume"),
+        (status("waiting", 8, DRAINED, DRAINED), True, Fate.WENT_ON, "resume"),
+        (status("waiting", 8, DRAINED, None), True, Fate.NOTHING, "export resume"),
+        (status("finished", 8, pb.DEPARTURE_SILENT, FINISHED), True, Fate.WENT_ON, ""),
+        (status("stopping", 7, STOPPED, STOPPED), False, Fate.NOTHING, "export resume"),
+        (status("stopping", 7, DRAINED, STOPPED), True, Fate.STOPPED_LATER, "resume"),
+        (status("training", 7, "member", "member"), False, Fate.UNKNOWN, "rejoin"),
+        (status("training", 7, "member", None), False, Fate.UNKNOWN, "export resume"),
+    ],
+)
+def test_the_last_lines_follow_the_fate_of_the_job(reply, is_answered, fate, offers):
+    has_finished = any(one.island == "own" and one.reason == FINISHED for one in reply.departed)
+    standing = standing_of(
+        reply, {"own"}, held=7, is_answered=is_answered, is_stopped=False, has_finished=has_finished
+    )
+    stored = Stored(newest=SaveStatus(stored_round=7, url="/disk"), standing=standing)
+    assert standing.fate is fate
+    assert [line.split()[1].rstrip(":") for line in stored.advice(JOINS)] == offers.split()
+    assert (stored.line == "round 7 is stored in /disk") == ("export" in offers)
+
+
+def test_the_command_for_a_new_coordinator_keeps_all_but_the_old_credentials():
+    move = Move(invocation=JOINS, job="reef", host="10.0.0.2", port=7000)
+    _, starts, joins, _ = move.lines("/my disk", 2)
+    assert starts.endswith("--listen 0.0.0.0:7000 --min-islands 2 --insecure")
+    assert joins.endswith(
+        ": ATOLL_LEAVE_S=90 ATOLL_CHECKPOINT_URL='/my disk' atoll run --join 10.0.0.2:7000 "
+        "--notify TARGET train.py --join 'its own'"
+    )
+
+
+@pytest.mark.parametrize(("job_round", "code"), [(8, 0), (12, 8)])
+def test_up_offers_the_newest_host_unless_the_job_went_further(job_round, code):
+    left = StoredOnHosts("folder")
+    left.job_round = job_round
+    left.read("palm", "round 7 is stored in /a (the job went on to round 8 or later without it)")
+    left.read("reef", "round 8 is stored in /b (the job goes on without this launcher's islands)")
+    export, *_, last = left.last_lines(Path("job.toml"))
+    assert left.judge(Finish(code=0, message="left politely")).code == code
+    assert export == ("" if code else "to export, on reef: atoll export /b --to model")
+    assert last.startswith("reef: round 8 is stored in /b")
+    assert ("round 12" in last) == bool(code)
