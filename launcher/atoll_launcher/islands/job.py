@@ -352,7 +352,13 @@ class Job:
             signal=ended.signal,
             error=ended.error or (JOB_STOPPED if is_cut_short else ""),
             log=str(ended.log),
+            **({"is_leaving": True} if self._is_leaving(ended.island) else {}),
         )
+
+    def _is_leaving(self, island: str) -> bool:
+        """Returns whether an island was asked to leave, so that exit code 0 is no finish."""
+        has_said_so = any(one.is_leaving for one in self._saves.statuses if one.island == island)
+        return has_said_so or island in self._draining or self._sigterm_s is not None
 
     def _handle_exit(self, ended: Exit, *, is_final: bool = False) -> None:
         """Passes an exit to the supervisor, first asking the coordinator about a clean one."""
@@ -371,7 +377,7 @@ class Job:
         departure = departed.get(ended.island)
         drained = departure is not None and departure.reason == pb.DEPARTURE_DRAINED
         if status is None:
-            drained = any(s.is_leaving for s in self._saves.statuses if s.island == ended.island)
+            drained = self._is_leaving(ended.island)
         if departure is not None and departure.ago_s < self._loop.time() - self._start_s:
             self._ever_joined.add(ended.island)
         # If the coordinator does not answer, assume that the island had joined.

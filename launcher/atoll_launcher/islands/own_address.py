@@ -39,7 +39,7 @@ def address_for_joiners(address: str, *, listen: str, advertised: str) -> str:
 def address_for_new_coordinator(present: str, advertised: str) -> str:
     """Returns where the job's other sites would reach this machine, which reaches its `present`
     coordinator's host."""
-    if hosts := [host for host in parse_hosts(advertised) if not is_loopback(host)]:
+    if hosts := [host for host in advertised_hosts(advertised) if not is_loopback(host)]:
         return hosts[0]
     try:
         return address_towards(present)

@@ -124,7 +124,7 @@ def plain_line(event: Event) -> str | None:
             return f"{name} started{again}{pid}"
         case Kind.EXITED:
             if not event.integer("code") and not event.integer("signal"):
-                return f"{name} finished"
+                return f"{name} {'stopped' if event.fields.get('is_leaving') else 'finished'}"
             if was_stopped(event):
                 return f"{name} stopped"
             error = f": {event.text('error')}" if event.text("error") else ""
