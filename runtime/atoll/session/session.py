@@ -181,7 +181,8 @@ class Session(Connection):
         method, is_over = self._method, self.training.is_over
         if is_over:
             self.training.tell_restored(self.settings.checkpoint_url, saved.round, saved.counts)
-        if self.sibling.is_first and (self.settings.coordinator is not None or is_over):
+        has_generators = self.sibling.is_first and not self.training.shares_process
+        if has_generators and (self.settings.coordinator is not None or is_over):
             name = self.settings.island or f"rank {self.rank}"  # The default has a process id.
             self.draws.begin(name, lambda: saved.round)
         has_loops = method is not None and bool(method.ledger.plan or method.stream.is_open)

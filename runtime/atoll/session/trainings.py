@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -47,6 +48,7 @@ class Training:
     Attributes:
         given: The settings that the script and its environment have given.
         last_round: The job's last round of a training that `is_over`; 0 if unknown.
+        shares_process: Whether other islands may run in this process, with the same generators.
     """
 
     given: SessionSettings
@@ -54,6 +56,7 @@ class Training:
     script: _Script = field(default_factory=_Script)
     is_over: bool = False
     last_round: int = 0
+    shares_process: bool = False
 
     @property
     def settings(self) -> SessionSettings:
@@ -83,7 +86,8 @@ class Training:
 
     def following(self) -> Training:
         """Returns the next training with the same settings. Raises Drained."""
-        return _numbered(self.given, self.number + 1, self.script)
+        following = _numbered(self.given, self.number + 1, self.script)
+        return replace(following, shares_process=self.shares_process)
 
     def end(self, error: BaseException | None, *, has_left: bool) -> None:
         """Records that its session has closed. After a fault of the job, a script that joins
@@ -130,7 +134,8 @@ def next_training(settings: SessionSettings, overrides: Mapping[str, object]) ->
         settings.coordinator is None and "checkpoint_url" in overrides
     )
     if is_named or not (settings.coordinator or settings.checkpoint_urls):
-        return Training(given=settings, number=settings.training or 1)
+        in_thread = threading.current_thread() is not threading.main_thread()
+        return Training(given=settings, number=settings.training or 1, shares_process=in_thread)
     job = settings.coordinator or settings.checkpoint_urls
     script = _scripts.setdefault((os.getpid(), job, settings.island, settings.shard), _Script())
     script.close_trained()
