@@ -80,6 +80,7 @@ class Reducer:
         self._first_bits = list(accumulate((len(b.parameters) for b in buckets), initial=0))
         self._combiners: list[AllReduceCombiner | TreeCombiner] = []
         self._copies: list[GradientCopy] = []
+        self._hooks: list[Any] = []
         for number, bucket in enumerate(buckets):
             if micro_batches is None:
                 flat, total = host_vector(bucket), host_vector(bucket)
@@ -92,7 +93,8 @@ class Reducer:
             self._copies.append(copy)
             for index, parameter in enumerate(bucket.parameters):
                 hooked: Any = parameter
-                hooked.register_post_accumulate_grad_hook(partial(self._on_gradient, number, index))
+                hook = partial(self._on_gradient, number, index)
+                self._hooks.append(hooked.register_post_accumulate_grad_hook(hook))
         self.exchange = StepExchange(session, self._combiners, channel=channel)
         self.edits = ScriptEdits(self._parameters)
         self.is_finite = True
@@ -228,6 +230,11 @@ class Reducer:
         self._step.copied.clear()
         for bucket in self._buckets:
             bucket.arm()
+
+    def release(self) -> None:
+        """Leaves the model to the script's next training."""
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def _on_gradient(self, number: int, index: int, parameter: torch.Tensor) -> None:
         """The autograd hook of parameter `index` in bucket `number`."""

@@ -66,7 +66,7 @@ class Steps:
         """Whether the script has opened its data in the running step."""
         self._assigned: ledgers.Ledger | None = None
         self._reported = 0.0, 0, 0  # time, steps, tokens
-        reducer.report = self._memo
+        reducer.report, self.release = self._memo, reducer.release
 
     # --- for the training script ------------------------------------------------------------------
 

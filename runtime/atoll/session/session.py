@@ -553,7 +553,7 @@ class Session(Connection):
             self._disconnect()
             self.draws.end()
             if self._has_state or self._method is not None:
-                self.training.end(error or self._client.membership().ended, has_left=self.leaving)
+                self.training.end(error, has_left=self.leaving)
                 getattr(self._method, "release", bool)()
         if failure is not None:
             raise failure

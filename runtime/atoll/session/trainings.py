@@ -94,7 +94,8 @@ class Training:
         again means the same training."""
         self.script.has_left |= has_left
         self.script.close_trained = bool
-        if not isinstance(error, errors.RuntimeFault | errors.SessionClosed):
+        # A sweep catches NotFinite, and goes on to its next trial.
+        if isinstance(error, errors.NotFinite) or not isinstance(error, errors.RuntimeFault):
             self.script.ended = self.number
 
     def tell_restored(self, url: str | None, round_: int, unit: str) -> None:

@@ -319,7 +319,10 @@ def _check(trainer: Any) -> None:
     """Raises MisuseError for the features that cannot work on an island."""
     check_accelerator(trainer.accelerator)
     if trainer.state.is_hyper_param_search:
-        raise MisuseError("a job trains one model: run hyperparameter_search without AtollCallback")
+        raise MisuseError(
+            "hyperparameter_search would choose other trials on each island; loop over the trials "
+            "in the script, with a Trainer for each"
+        )
     if getattr(trainer.args, "enable_jit_checkpoint", False):
         raise MisuseError(
             "enable_jit_checkpoint would end the whole job when one island gets SIGTERM; leave it "

@@ -132,3 +132,16 @@ def test_an_island_that_was_asked_to_leave_begins_no_other_training(stored):
         session.drain("SIGTERM")
     with pytest.raises(atoll.errors.Drained, match="before training 2"):
         atoll.join()
+
+
+def test_replicas_train_a_second_stage_of_one_model(stored):
+    model = torch.nn.Linear(1, 1)
+    with atoll.join() as session:
+        for _ in range(2):
+            ddp, before = atoll.FaultTolerantDDP(session, model), model.bias.item()
+            inner = atoll.FaultTolerantOptimizer(ddp, torch.optim.SGD(model.parameters(), 0.25))
+            for x in session.batches(torch.ones(8, 1), batch_size=2):
+                inner.zero_grad()
+                ddp(x).mean().backward()
+                inner.step()
+            assert model.bias.item() == pytest.approx(before - 1)
