@@ -3,6 +3,7 @@
 
 #include "atoll/base/limits.h"
 #include "atoll/codec/codec.h"
+#include "atoll/codec/ternary.h"
 #include "atoll/kernels/kernels.h"
 #include "atoll/kernels/planes.h"
 #include "binding/convert.h"
@@ -56,12 +57,17 @@ std::uint64_t py_encoded_bytes(const std::string& codec, std::uint64_t count) {
 
 std::pair<std::uint64_t, std::uint64_t> py_encode(const std::string& codec, Buffer source,
                                                   std::uint64_t count, Buffer target,
-                                                  const std::string& rounding, std::uint64_t seed) {
+                                                  const std::string& rounding, std::uint64_t seed,
+                                                  bool ternary) {
   const Codec options{to_codec(codec), to_rounding(rounding), seed};
+  if (ternary && options.rounding != Rounding::nearest) {
+    throw invalid("ternary blocks need rounding to nearest");
+  }
   const auto in = span_of<const float>(source, count);
   const auto out = span_of<std::byte>(target, py_encoded_bytes(codec, count));
   const GilRelease no_gil;
   const EncodeReport report = encode(options, in, out);
+  if (ternary && options.id == CodecId::two_bit) make_ternary_where_needed(in, out);
   return {report.non_finite, report.saturated};
 }
 
@@ -111,7 +117,7 @@ void define_kernels(py::module_& module) {
   module.def("encoded_bytes", &py_encoded_bytes, py::arg("codec"), py::arg("count"));
   module.def("encode", &py_encode, py::arg("codec"), py::arg("source"), py::arg("count"),
              py::arg("target"), py::kw_only(), py::arg("rounding") = "nearest",
-             py::arg("seed") = 0);
+             py::arg("seed") = 0, py::arg("ternary") = false);
   module.def("decode", &py_decode, py::arg("codec"), py::arg("source"), py::arg("count"),
              py::arg("target"));
   module.def("decode_add", &py_decode_add, py::arg("codec"), py::arg("source"), py::arg("count"),

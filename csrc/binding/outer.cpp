@@ -85,7 +85,8 @@ void py_hand_out(Buffer theta, const std::vector<PyParameter>& parameters, std::
 
 std::tuple<bool, py::bytes, py::bytes, py::bytes> py_take_outer_step(
     Buffer theta, Buffer momentum, Buffer total, Buffer theta_out, Buffer momentum_out,
-    std::uint64_t count, float inverse_weight, float eta, float mu, unsigned threads) {
+    std::uint64_t count, float inverse_weight, float eta, float mu, bool holds_at_zero,
+    unsigned threads) {
   if (is_omitted(momentum) != is_omitted(momentum_out)) {
     throw invalid("a step has a momentum before and after, or none");
   }
@@ -101,6 +102,7 @@ std::tuple<bool, py::bytes, py::bytes, py::bytes> py_take_outer_step(
                        .inverse_weight = inverse_weight,
                        .eta = eta,
                        .mu = mu,
+                       .holds_at_zero = holds_at_zero,
                        .theta_out_digests = new_theta,
                        .momentum_out_digests = new_momentum,
                        .momentum_digests = old_momentum};
@@ -113,13 +115,14 @@ std::tuple<bool, py::bytes, py::bytes, py::bytes> py_take_outer_step(
 }
 
 void py_feed_back(Buffer delta, Buffer residual, Buffer message, Buffer left, std::uint64_t count,
-                  const std::string& codec, float weight, unsigned threads) {
+                  const std::string& codec, float weight, bool ternary, unsigned threads) {
   const FeedbackStep step{.delta = span_of<const float>(delta, count),
                           .residual = span_of<const float>(residual, count),
                           .message = span_of<float>(message, count),
                           .left = span_of<float>(left, count),
                           .codec = to_codec(codec),
-                          .weight = weight};
+                          .weight = weight,
+                          .ternary = ternary};
   const GilRelease no_gil;
   feed_back(step, threads);
 }
@@ -282,10 +285,10 @@ void define_outer(py::module_& module) {
   module.def("take_outer_step", &py_take_outer_step, py::arg("theta"), py::arg("momentum"),
              py::arg("total"), py::arg("theta_out"), py::arg("momentum_out"), py::arg("count"),
              py::kw_only(), py::arg("inverse_weight") = 1.0F, py::arg("eta"), py::arg("mu") = 0.0F,
-             py::arg("threads") = 1);
+             py::arg("holds_at_zero") = false, py::arg("threads") = 1);
   module.def("feed_back", &py_feed_back, py::arg("delta"), py::arg("residual"), py::arg("message"),
              py::arg("left"), py::arg("count"), py::kw_only(), py::arg("codec"),
-             py::arg("weight") = 1.0F, py::arg("threads") = 1);
+             py::arg("weight") = 1.0F, py::arg("ternary") = false, py::arg("threads") = 1);
   module.def("encode_fed", &py_encode_fed, py::arg("codec"), py::arg("delta"), py::arg("e"),
              py::arg("h"), py::arg("count"), py::arg("wire"), py::kw_only(), py::arg("eta") = 1.0F,
              py::arg("threads") = 1);

@@ -629,10 +629,12 @@ def take_outer_step(
     inverse_weight: float = 1.0,
     eta: float,
     mu: float = 0.0,
+    holds_at_zero: bool = False,
     threads: int = 1,
 ) -> tuple[bool, bytes, bytes, bytes]:
     """Applies `nesterov_step`, or `descend` with alpha = eta if both momenta are None.
 
+    With `holds_at_zero`, theta keeps its bits where `total` is 0.
     An output may alias `total`. Returns whether `total` was finite, and the digests of theta_out,
     momentum_out and momentum.
     """
@@ -646,6 +648,7 @@ def feed_back(
     *,
     codec: str,
     weight: float = 1.0,
+    ternary: bool = False,
     threads: int = 1,
 ) -> None:
     """Applies one step of error feedback. `message` may alias `delta`, and `left` `residual`.
@@ -784,9 +787,11 @@ def encode(
     *,
     rounding: str = "nearest",
     seed: int = 0,
+    ternary: bool = False,
 ) -> tuple[int, int]:
     """Encodes `count` fp32 values into `encoded_bytes` bytes. The buffers must not overlap.
 
+    With `ternary`, two_bit uses ternary blocks where they are needed (docs/codecs.md).
     Returns the numbers of non-finite values and of saturated values (bf16, fp16).
     """
 

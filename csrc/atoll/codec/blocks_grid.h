@@ -106,9 +106,8 @@ struct TwoBit {
 
   template <class V, bool kAdd>
   static void decode(const std::byte* in, float* out) {
-    const float outer = finite_or_nan(get_float(in)), inner = outer * kThird;
-    const float levels[kLanes] = {-outer, -inner, inner, outer, -outer, -inner, inner, outer,
-                                  -outer, -inner, inner, outer, -outer, -inner, inner, outer};
+    const auto [a, b, c, d] = two_bit_levels(get_float(in)).of;
+    const float levels[kLanes] = {a, b, c, d, a, b, c, d, a, b, c, d, a, b, c, d};
     const auto table = V::load(levels);
     in += 4;
     for (std::size_t i = 0; i < kCodecBlock; i += kGroup, in += 16) {

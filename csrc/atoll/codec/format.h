@@ -153,6 +153,17 @@ constexpr float finite_or_nan(float header) {
   return (float_bits(header) & kAbsMask) < kInfBits ? header : bits_float(kNanBits);
 }
 
+// The values of the four 2-bit codes. A negative header marks a ternary block (ternary.h). Its
+// third value is next to nothing, and only tells a small number from a zero.
+struct TwoBitLevels {
+  float of[4];
+};
+constexpr TwoBitLevels two_bit_levels(float header) {
+  const float outer = finite_or_nan(header);
+  if (outer < 0.f) return {{outer, 0.f, -outer * 0x1p-24f, -outer}};
+  return {{-outer, -(outer * kThird), outer * kThird, outer}};
+}
+
 // ---- noise ------------------------------------------------------------------------------------
 
 // The random bits of element i are noise_bits(noise_of(seed, i / 256), i % 256).

@@ -89,11 +89,10 @@ struct TwoBit {
   }
   template <bool kAdd>
   static void decode(const std::byte* in, std::size_t n, float* out) {
-    const float outer = finite_or_nan(get_float(in));
-    const float levels[4] = {-outer, -(outer * kThird), outer * kThird, outer};
+    const TwoBitLevels levels = two_bit_levels(get_float(in));
     Codes codes;
     get_codes<2>(in + 4, n, codes);
-    for (std::size_t i = 0; i < n; ++i) emit<kAdd>(out[i], levels[codes[i]]);
+    for (std::size_t i = 0; i < n; ++i) emit<kAdd>(out[i], levels.of[codes[i]]);
   }
   // The order of the additions is part of the format: lane j of 16 adds elements j, j + 16, ...;
   // then lanes j and j + 8 are added, j and j + 4, j and j + 2, j and j + 1.

@@ -1,6 +1,7 @@
 #include "atoll/kernels/feedback.h"
 
 #include "atoll/base/result.h"
+#include "atoll/codec/ternary.h"
 #include "atoll/kernels/pass.h"
 
 namespace atoll_core {
@@ -52,6 +53,10 @@ void feed_back(const FeedbackStep& step, unsigned threads) {
         tiles.add(step.residual.data() + first, step.delta.data() + first, x.data(), length);
         tiles.scale(x.data(), sent, length, step.weight);
         (void)codec.encode(sent, length, wire.data(), Codec{step.codec}, first);
+        if (step.ternary && step.codec == CodecId::two_bit) {
+          make_ternary_where_needed({sent, length},
+                                    {wire.data(), encoded_bytes(step.codec, length)});
+        }
         codec.decode(wire.data(), length, sent);
         tiles.unscale(sent, x.data(), length, step.weight);
         writer.write(step.left.data() + first, x.data(), length);

@@ -19,6 +19,7 @@ struct FeedbackStep {
   std::span<float> message = {}, left = {};
   CodecId codec = CodecId::fp32;
   float weight = 1;
+  bool ternary = false;  // lets 2-bit use the blocks of codec/ternary.h
 };
 void feed_back(const FeedbackStep& step, unsigned threads);
 

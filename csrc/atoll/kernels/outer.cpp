@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
+#include <cstdint>
 #include <cstring>
 #include <optional>
 
@@ -143,6 +145,16 @@ void store_slice(const float* theta, const ParameterSlice& slice, const TileWrit
   }
 }
 
+// Selects by bits, which compilers turn into vector code.
+void hold_at_zero(const float* __restrict old, const float* __restrict sum,
+                  float* __restrict stepped, std::size_t count) {
+  for (std::size_t i = 0; i < count; ++i) {
+    const std::uint32_t held = (std::bit_cast<std::uint32_t>(sum[i]) << 1) == 0 ? ~0u : 0u;
+    stepped[i] = std::bit_cast<float>((std::bit_cast<std::uint32_t>(old[i]) & held) |
+                                      (std::bit_cast<std::uint32_t>(stepped[i]) & ~held));
+  }
+}
+
 }  // namespace
 
 bool take_delta(const DeltaStep& step, unsigned threads) {
@@ -230,12 +242,14 @@ bool take_outer_step(const OuterStep& step, unsigned threads) {
         chunk_flags |=
             kernels::tiles().nesterov(old, before, sum, new_theta.data(), velocity.data(), length,
                                       step.inverse_weight, step.eta, step.mu);
+        if (step.holds_at_zero) hold_at_zero(old, sum, new_theta.data(), length);
         old_momentum.update(before, length, before);
         momentum.update(velocity.data(), length, sum);
         momentum_writer.write(step.momentum_out.data() + offset, velocity.data(), length);
       } else {
         chunk_flags |= kernels::tiles().descend(old, sum, new_theta.data(), length,
                                                 step.inverse_weight, step.eta);
+        if (step.holds_at_zero) hold_at_zero(old, sum, new_theta.data(), length);
       }
       theta.update(new_theta.data(), length, old);
       theta_writer.write(step.theta_out.data() + offset, new_theta.data(), length);

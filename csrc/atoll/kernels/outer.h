@@ -49,6 +49,7 @@ struct OuterStep {
   std::span<const float> theta = {}, momentum = {}, sum = {};
   std::span<float> theta_out = {}, momentum_out = {};
   float inverse_weight = 1, eta = 1, mu = 0;
+  bool holds_at_zero = false;  // theta keeps its bits where `sum` is 0, whatever the momentum
   Digests theta_out_digests = {}, momentum_out_digests = {};
   Digests momentum_digests = {};  // before the step
 };

@@ -27,7 +27,9 @@ _ENCODING = {"int8": (8, 4), "fp4": (8, 4), "two_bit": (4, 1)}
 """Blocks and warps per encoding program. two_bit's sums are fastest within a single warp."""
 
 
-def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
+def encode(
+    codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0, ternary: bool = False
+) -> None:
     """Encodes weight * x, fp32 [n], into `out`, uint8 [encoded_bytes(n)]."""
     blocks = x.numel() // BLOCK
     size = _BLOCK_BYTES[codec]
@@ -41,6 +43,7 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
         weight,
         blocks,
         codec=_KINDS[codec],
+        ternary=ternary,
         rows=rows,
         block_bytes=size,
         num_warps=warps,
@@ -50,7 +53,7 @@ def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.
 
         tail = (x[blocks * BLOCK :].cpu() * weight).contiguous()
         tail_bytes = out[blocks * size :].cpu()
-        _core.encode(codec, tail, tail.numel(), tail_bytes)
+        _core.encode(codec, tail, tail.numel(), tail_bytes, ternary=ternary)
         out[blocks * size :].copy_(tail_bytes)
 
 
@@ -89,6 +92,7 @@ def feed_back(
     left: torch.Tensor,
     *,
     weight: float,
+    ternary: bool = False,
 ) -> None:
     """Runs `atoll.rounds.vectors.passes.feed_back` on the accelerator."""
     blocks = delta.numel() // BLOCK
@@ -104,6 +108,7 @@ def feed_back(
         weight,
         blocks,
         codec=_KINDS[codec],
+        ternary=ternary,
         rows=_ROWS,
     )
     if tails[0].numel():
@@ -117,6 +122,7 @@ def feed_back(
             tails[0].numel(),
             codec=codec,
             weight=weight,
+            ternary=ternary,
         )
         message[blocks * BLOCK :].copy_(tails[0])
         left[blocks * BLOCK :].copy_(tails[1])

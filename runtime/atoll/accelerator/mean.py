@@ -8,24 +8,30 @@ for the codec, or there is no codec, the vector is copied to the host and reduce
 Contribution and result pass slab by slab (`put`, `reduce`, `read`), so neither need exist whole.
 It also works on the host, for callers that need to know what the `rounding` has dropped.
 
+A fragment's exact numbers take the place of some blocks in front of its encoding. The op only moves
+bytes, and the host sums those.
+
 Thread: whichever runs the exchange; one at a time.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from atoll.accelerator.bus import Bus, slabs
 from atoll.accelerator.host_memory import pinned
-from atoll.rounds.vectors import encoded
+from atoll.rounds.vectors import encoded, lossless
+from atoll.rounds.vectors.exact import BLOCK
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     import torch
 
     from atoll import _core
     from atoll.collectives.pieces import Piece
+    from atoll.rounds.vectors.exact import ExactNumbers
     from atoll.session.host import MethodHost
 
     Read = Callable[[slice], torch.Tensor]
@@ -39,17 +45,33 @@ class AcceleratorMean:
     """The last result on the host, until the next op: uint8 if `is_encoded`, otherwise fp32."""
 
     def __init__(
-        self, session: MethodHost, numel: int, *, codec: str | None, plan: str, channel: int
+        self,
+        session: MethodHost,
+        numel: int,
+        *,
+        codec: str | None,
+        plan: str,
+        channel: int,
+        ternary: bool = False,
+        exact: Sequence[ExactNumbers] = (),
     ) -> None:
-        """`numel` is the longest vector's size. See `Session.all_reduce` for the rest."""
+        """`numel` is the longest vector's size, `ternary` is that of `encoded.encode`, and `exact`
+        is by fragment. See `Session.all_reduce` for the rest."""
         self._session, self._numel, self._channel = session, numel, channel
         self.codec, self._plan = codec or "fp32", plan
         self.is_encoded = codec in encoded.CODECS and plan in ("auto", "direct")
+        self._ternary, self._exact = ternary, exact if self.is_encoded else ()
+        self.fragment = 0
+        """The fragment of the op at hand."""
+        self.residual: Read | None = None
+        """Copies error feedback's residual, if that waits wherever this member's vector is 0. Where
+        this member sums, it waits only until any member sends the number."""
         self.rounds_alone = False
         """Whether a lone member's result is rounded to the codec, too."""
         self.is_own = False
         """Whether the last result is a lone member's unrounded vector, and not in `received`."""
         self._on_host: list[torch.Tensor] = []
+        self._fronts: list[torch.Tensor] = []  # the same, with room for exact numbers in front
         self._uploads: dict[int, Callable[[], None]] = {}  # by their slab's first element
         self._epoch, self._weight = -1, 0.0
         self._pieces: list[Piece] = []  # what this member summed for the last result
@@ -81,13 +103,24 @@ class AcceleratorMean:
         self._bus = Bus(device)
         self._scratch = torch.empty(size * self.is_encoded, dtype=torch.uint8, device=device)
         # These hold what is sent, the result and, if the accelerator sums, the contributions.
-        self._on_host = [pinned(size, dtype=dtype, on=pin) for _ in range(2 + self.is_encoded)]
+        self._front = max((self._bytes_of(one) for one in self._exact), default=0)
+        count = 2 + self.is_encoded
+        self._fronts = [pinned(self._front + size, dtype=dtype, on=pin) for _ in range(count)]
+        self._on_host = [buffer[self._front :] for buffer in self._fronts]
+
+    def set_aside(self, span: slice, values: torch.Tensor) -> None:
+        """Takes the exact numbers out of some elements of this member's vector, before any other
+        use of them."""
+        if (exact := self._exact_now) is not None:
+            exact.take(span, values)
 
     def put(self, slab: slice, values: torch.Tensor, weight: float) -> None:
         """Starts to send a slab of this member's vector to the host."""
         sent, part = self._on_host[0], self._wire(slab)
         if self.is_encoded:
-            encoded.encode(self.codec, values, self._scratch[part], weight=weight)
+            encoded.encode(
+                self.codec, values, self._scratch[part], weight=weight, ternary=self._ternary
+            )
             self._bus.copy(self._scratch[part], sent[part])
         else:
             sent[part].copy_(values, non_blocking=True)
@@ -96,7 +129,9 @@ class AcceleratorMean:
         self, own: Read, numel: int, *, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
         """Runs the op on the slabs that were `put`, which `own` returns again, until it commits."""
-        sent, self.received, *inbox = (x[self._wire(slice(0, numel))] for x in self._on_host)
+        sent, self.received, *_ = (x[self._wire(slice(0, numel))] for x in self._on_host)
+        if (exact := self._exact_now) is not None and weight > 0:
+            self._exact_part(0)[: exact.count].copy_(exact.own, non_blocking=True)
         self._bus.drain()
         self._uploads, self._weight = {}, weight
         if not self.is_encoded:
@@ -111,16 +146,20 @@ class AcceleratorMean:
                 memo=memo,
                 channel=self._channel,
             ).wait()
+        if exact is not None and weight > 0:
+            self._exact_part(0)[: exact.count].mul_(weight)
+            self._exact_part(0)[exact.count :].zero_()
+        whole = slice(self._front - self._bytes_of(exact), self._front + len(sent))
         handle = self._session.all_reduce_encoded(
-            sent,
-            self.received,
-            count=numel,
+            self._fronts[0][whole],
+            self._fronts[1][whole],
+            count=numel + (0 if exact is None else BLOCK * exact.blocks(self.codec)),
             codec=self.codec,
             weight=weight,
             note=note,
             memo=memo,
             channel=self._channel,
-            inbox=inbox[0],
+            inbox=self._fronts[2][whole],
         )
         self._pieces = []
         outcome = handle.sum_with(lambda piece: self._sum(piece, own))
@@ -151,20 +190,30 @@ class AcceleratorMean:
             _divide(out, self._weight)
         else:
             out.zero_()
+        if (exact := self._exact_now) is not None:
+            exact.fill(slab, out, self._exact_part(1))
 
-    def rounding(self, slab: slice, own: torch.Tensor) -> torch.Tensor:
+    def as_sent(self) -> torch.Tensor:
+        """Returns `received` with its exact numbers, as `lossless.packed_rows` takes them."""
+        if (exact := self._exact_now) is None:
+            return self.received
+        return lossless.with_exact(self.received, exact.indices, self._exact_part(1)[: exact.count])
+
+    def rounding(self, slab: slice, own: torch.Tensor, residual: torch.Tensor) -> torch.Tensor:
         """Replaces a slab of this member's vector with what the result lacks through its rounding.
 
         A member rounds its own numbers where others sum them, and the mean where it sums. The
         weighted mean of all members' answers plus the result is thus the exact mean. Call it after
-        `read`, for an op in which this member had a weight.
+        `read`, for an op in which this member had a weight. What waits of the slab's
+        `residual` is added, which uses that up.
         """
+        waiting = None if self.residual is None else residual.masked_fill_(own != 0, 0)
         if self.is_own or not self.is_encoded:
-            return own.zero_()
+            return own.zero_() if waiting is None else own.copy_(waiting)
         at, weight = slab.start, self._weight
 
-        def values(span: slice) -> torch.Tensor:
-            return own[span.start - slab.start : span.stop - slab.start]
+        def values(span: slice, of: torch.Tensor = own) -> torch.Tensor:
+            return of[span.start - slab.start : span.stop - slab.start]
 
         def subtract_sent(span: slice) -> None:
             if span.start < span.stop:
@@ -176,36 +225,95 @@ class AcceleratorMean:
             span = slice(max(piece.begin, slab.start), min(piece.end, slab.stop))
             if span.start < span.stop:
                 subtract_sent(slice(at, span.start))
-                excess, at = self._exact_mean(piece, span, values).neg_(), span.stop
+                owed = None if waiting is None else values(span, waiting)
+                excess, at = self._unrounded_mean(piece, span, values(span), owed).neg_(), span.stop
                 encoded.decode(self.codec, self._scratch[self._wire(span)], excess, accumulate=True)
                 values(span).copy_(excess.mul_(-piece.total_weight / weight))
         subtract_sent(slice(at, slab.stop))
+        if waiting is not None:
+            own += waiting
         return own.nan_to_num_(0, 0, 0)  # A mean that has overflowed is discarded.
 
     def _sum(self, piece: Piece, own: Read) -> None:
         """Encodes the mean of a piece's contributions into its room."""
-        self._pieces = [*(one for one in self._pieces if one.core.run == piece.core.run), piece]
+        self._pieces = [one for one in self._pieces if one.core.run == piece.core.run]
+        if (exact := self._exact_now) is not None:
+            piece = self._sum_exact(piece, BLOCK * exact.blocks(self.codec))
+            if piece.begin == piece.end:
+                return
+        self._pieces.append(piece)
         if self.rounds_alone or not piece.is_sole_member:
             whole = self.received[self._wire(slice(piece.begin, piece.end))]
             room = whole if piece.is_sole_member else piece.room
             for slab in slabs(piece.end, piece.begin, on_host=not self._scratch.is_cuda):
                 bytes_ = self._scratch[self._wire(slab)]
-                encoded.encode(self.codec, self._exact_mean(piece, slab, own), bytes_)
+                waiting = None if self.residual is None else self.residual(slab)
+                values = own(slab) if self._weight > 0 else None
+                if waiting is not None and values is not None:
+                    waiting.masked_fill_(values != 0, 0)
+                mean = self._unrounded_mean(piece, slab, values, waiting)
+                encoded.encode(self.codec, mean, bytes_, ternary=self._ternary)
+                del mean, values, waiting
                 room[self._within(piece, slab)].copy_(bytes_, non_blocking=True)
             self._bus.drain()
 
-    def _exact_mean(self, piece: Piece, slab: slice, own: Read) -> torch.Tensor:
+    def _sum_exact(self, piece: Piece, first: int) -> Piece:
+        """Sums the piece's part before the op's element `first`, where the vector begins. Returns
+        the rest of it, counted from there."""
+        import torch
+
+        span = self._wire(slice(min(piece.begin, first), min(piece.end, first)))
+        size, floats = span.stop - span.start, slice(span.start // 4, span.stop // 4)
+        if size:
+            own, sums = self._exact_part(0)[floats], self._exact_part(1)[floats].zero_()
+            for data in piece.contributions:
+                sums += own if data is None else data[:size].clone().view(torch.float32)
+            _divide(sums, piece.total_weight)
+        return replace(
+            piece,
+            begin=max(0, piece.begin - first),
+            end=max(0, piece.end - first),
+            contributions=tuple(None if x is None else x[size:] for x in piece.contributions),
+            room=piece.room[size:],
+        )
+
+    @property
+    def _exact_now(self) -> ExactNumbers | None:
+        exact = self._exact[self.fragment] if self._exact else None
+        return exact if exact is not None and exact.count else None
+
+    def _bytes_of(self, exact: ExactNumbers | None) -> int:
+        return 0 if exact is None else self._wire(slice(0, BLOCK * exact.blocks(self.codec))).stop
+
+    def _exact_part(self, buffer: int) -> torch.Tensor:
+        """Returns the exact numbers that are sent (0) or received (1), fp32 with some padding."""
+        import torch
+
+        begin = self._front - self._bytes_of(self._exact_now)
+        return self._fronts[buffer][begin : self._front].view(torch.float32)
+
+    def _unrounded_mean(
+        self, piece: Piece, slab: slice, own: torch.Tensor | None, waiting: torch.Tensor | None
+    ) -> torch.Tensor:
+        """Moves from `waiting` into the mean what belongs to numbers that a member has sent."""
         import torch
 
         sums = self._scratch.new_empty(slab.stop - slab.start, dtype=torch.float32)
         for number, contribution in enumerate(piece.contributions):
             if contribution is None:
-                encoded.add_weighted(sums, own(slab), self._weight, accumulate=number > 0)
+                assert own is not None  # it has a weight
+                encoded.add_weighted(sums, own, self._weight, accumulate=number > 0)
             else:
                 bytes_ = contribution[self._within(piece, slab)].to(sums.device, non_blocking=True)
                 encoded.decode(self.codec, bytes_, sums, accumulate=number > 0)
         if not piece.contributions:
             sums.zero_()
+        if waiting is not None:
+            # A quarter at a time keeps the temporaries small.
+            for total, owed in zip(sums.chunk(4), waiting.chunk(4), strict=True):
+                is_sent = total != 0
+                total += (owed * self._weight).mul_(is_sent)
+                owed.masked_fill_(is_sent, 0)
         _divide(sums, piece.total_weight)
         return sums
 

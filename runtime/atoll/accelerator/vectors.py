@@ -94,6 +94,7 @@ def take_outer_step(
     eta: float,
     mu: float,
     inverse_weight: float,
+    holds_at_zero: bool = False,
     non_finite: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Runs `passes.take_outer_step` without digests. Returns a one-element tensor that is 0 if
@@ -115,6 +116,7 @@ def take_outer_step(
         eta,
         mu,
         has_momentum=momentum is not None,
+        holds_at_zero=holds_at_zero,
         tile=_STEP_TILE,
     )
     return non_finite

@@ -11,9 +11,11 @@ from atoll.collectives.options import PLANS, codec_name, one_of
 from atoll.methods import traffic
 from atoll.methods.batch_size import squared_norm
 from atoll.methods.error_feedback import Residual
+from atoll.rounds.course.settings import HOLDS_AT_ZERO
 from atoll.rounds.exchange import Exchange, Exchanged, Mean, Staged
 from atoll.rounds.options import restrict
 from atoll.rounds.vectors.encoded import CODECS, decode, encode
+from atoll.rounds.vectors.exact import BLOCK, ExactNumbers, exact_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,6 +37,10 @@ class AllReduce(Exchange[Mean]):
     """Averages the members' Deltas. Each member sends 2 (N - 1) / N times the encoded fragment."""
 
     residual_type = Residual
+    spares_small_tensors = False
+    """Whether they travel in fp32, beside a codec that has kernels for accelerators."""
+    exact_zeros = frozenset({"fp32", "bf16", "fp16", "two_bit"})
+    """In these codecs a mean of 0 says that no island has changed the number."""
 
     def __init__(
         self,
@@ -60,6 +66,8 @@ class AllReduce(Exchange[Mean]):
         self._given_plan = plan
         self._set_codec(codec)
         self.residuals: list[Residual] = []
+        self.exact: list[ExactNumbers] = []
+        self._keeps_unchanged = False  # The job's rules are known once it has been joined.
         self._has_feedback, self._adaptive = error_feedback, adaptive_batch
         self._on_accelerator: AcceleratorMean | None = None
 
@@ -72,17 +80,32 @@ class AllReduce(Exchange[Mean]):
             device = shared.device if shared.residence is None else None
             pin = shared.device is not None and shared.device.type == "cuda"
             self.residuals = [self.residual_type(size, name, device, pin=pin) for size in sizes]
+        if self.spares_small_tensors:
+            shapes = [fragment.shapes for fragment in shared.layout.fragments]
+            self.exact = [*map(ExactNumbers, exact_ranges(shapes, shards=shared.session.shards))]
         self._open_accelerator()
 
     @property
     def settings(self) -> Settings:
         # Residuals and extra payloads suit only some codecs.
-        has_extra = self._adaptive or type(self).extra_payload is not AllReduce.extra_payload
-        return {} if self._has_feedback or has_extra else {"codec": self.codec}
+        return {} if self._has_feedback or self._has_extra else {"codec": self.codec}
+
+    @property
+    def _has_extra(self) -> bool:
+        return bool(self._adaptive) or type(self).extra_payload is not AllReduce.extra_payload
+
+    def op_settings(self, planned: Settings) -> Settings:
+        is_exact = codec_name(planned.get("codec", self.codec)) in self.exact_zeros
+        holds = is_exact and self.shared.course.rules > 1
+        return {**planned, HOLDS_AT_ZERO: True} if holds else planned
 
     def adjust(self, changed: Settings) -> None:
-        if changed.get("codec", self.codec) != self.codec:
-            self._set_codec(changed["codec"])
+        codec, keeps = changed.get("codec", self.codec), self.shared.course.rules > 1
+        if (codec, keeps) != (self.codec, self._keeps_unchanged):
+            self._set_codec(codec)
+            self._keeps_unchanged = keeps
+            for residual in self.residuals:
+                residual.keeps_unchanged = keeps
             self._open_accelerator()
 
     def _set_codec(self, codec: str | None) -> None:
@@ -93,10 +116,19 @@ class AllReduce(Exchange[Mean]):
     def _open_accelerator(self) -> None:
         self._on_accelerator = None
         needs_sums = any(one.covers_mean and one.codec == self.codec for one in self.residuals)
+        keeps, has_extra = self._keeps_unchanged, self._has_extra
+        exact = self.exact if keeps and self.codec in CODECS else []
+        ternary = keeps and self.codec == "two_bit" and self.plan == "direct" and not has_extra
+        needs_sums |= ternary or any(one.count for one in exact)
         if (shared := self.shared).device is not None or needs_sums:
-            numel = max(fragment.numel for fragment in shared.layout.fragments)
             self._on_accelerator = AcceleratorMean(
-                shared.session, numel, codec=self.codec, plan=self.plan, channel=shared.channel
+                shared.session,
+                max(fragment.numel for fragment in shared.layout.fragments),
+                codec=self.codec,
+                plan=self.plan,
+                channel=shared.channel,
+                ternary=ternary,
+                exact=exact,
             )
 
     def take_delta(self, staged: Staged, theta: torch.Tensor) -> Callable[[], DeltaInfo]:
@@ -107,16 +139,21 @@ class AllReduce(Exchange[Mean]):
 
         def measure() -> DeltaInfo:
             assert self._on_accelerator is not None  # slabs exist only there
+            self._on_accelerator.fragment = contribution.fragment
             residual = self.residual_for(contribution)
             return slabs.measure(self._on_accelerator, residual, contribution.weight)
 
         return measure
 
     def run(self, staged: Staged, vote: Vote) -> tuple[Exchanged, Mean]:
+        if self._on_accelerator is not None:
+            self._on_accelerator.fragment = staged.fragment
         if (slabs := staged.slabs) is not None:
             outcome = self._reduce(staged.delta, staged.delta, staged, vote)
             exchanged = self.describe(outcome, outcome.weights, result=slabs.mean_on_host)
             return exchanged, Mean(total=staged.delta, weight=outcome.total_weight, slabs=slabs)
+        if self._on_accelerator is not None and staged.weight > 0:
+            self._on_accelerator.set_aside(slice(0, staged.delta.numel()), staged.delta)
         residual = self.residual_for(staged)
         if residual is not None:
             residual.fed(staged.delta, staged.weight, out=staged.delta)
@@ -141,14 +178,16 @@ class AllReduce(Exchange[Mean]):
         too large for a joiner to catch up with."""
         return self.shared.is_join_long
 
-    def _sent(self, mean: torch.Tensor, outcome: _core.Outcome) -> torch.Tensor:
+    def _sent(
+        self, mean: torch.Tensor, outcome: _core.Outcome
+    ) -> torch.Tensor | Callable[[], torch.Tensor]:
         """Returns the mean's encoding if that is at hand, or else the mean."""
         import torch
 
         from atoll import _core
 
         if (staging := self._on_accelerator) is not None:
-            return mean if staging.is_own else staging.received
+            return mean if staging.is_own else staging.as_sent
         if outcome.members > 1 or self.codec is None or not self.rounds_alone():
             return mean
         name = codec_name(self.codec)
@@ -163,7 +202,8 @@ class AllReduce(Exchange[Mean]):
             return
         assert self._on_accelerator is not None  # see `_open_accelerator`
         for slab in bus.slabs(message.numel(), on_host=not message.is_cuda):
-            self._on_accelerator.rounding(slab, residual.e[slab].copy_(message[slab]))
+            e = residual.e[slab]
+            e.copy_(self._on_accelerator.rounding(slab, message[slab].clone(), e))
 
     def residual_for(self, staged: Staged) -> Residual | None:
         """Returns the residual to feed into this contribution, if any."""
@@ -200,6 +240,7 @@ class AllReduce(Exchange[Mean]):
         weight, note, memo = staged.weight, staged.note(vote), staged.memo
         if self._on_accelerator is not None:
             self._on_accelerator.rounds_alone = weight > 0 and self.rounds_alone()
+            self._on_accelerator.residual = self._waiting_residual(staged)
             if staged.slabs is not None:
                 return staged.slabs.reduce(
                     self._on_accelerator, weight=weight, note=note, memo=memo
@@ -217,6 +258,14 @@ class AllReduce(Exchange[Mean]):
             channel=self.shared.channel,
         ).wait()
 
+    def _waiting_residual(self, staged: Staged) -> Callable[[slice], torch.Tensor] | None:
+        residual = self.residual_for(staged)
+        if residual is None or not (residual.covers_mean and residual.keeps_unchanged):
+            return None
+        if staged.slabs is not None:
+            return staged.slabs.copy_residual
+        return lambda slab: residual.e[slab].clone()
+
     def own_tensors(self) -> dict[str, torch.Tensor]:
         return {f"residual.{n}": residual.e for n, residual in enumerate(self.residuals)}
 
@@ -226,4 +275,6 @@ class AllReduce(Exchange[Mean]):
         name, extra = codec_name(self.codec), int(self._adaptive is not None)
         fragments = self.shared.layout.fragments
         encoded = sum(_core.encoded_bytes(name, fragment.numel + extra) for fragment in fragments)
+        if self.codec in CODECS and self.shared.course.rules > 1:
+            encoded += sum(_core.encoded_bytes(name, BLOCK * x.blocks(name)) for x in self.exact)
         return traffic.all_reduce_bytes(encoded, members)

@@ -24,7 +24,7 @@ from atoll.rounds.timing.scheduling import Blocking
 from atoll.rounds.vectors.finite import is_finite
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -49,6 +49,7 @@ class DesLoc(Method):
         outer_lr: float = 1.0,
         outer_momentum: float | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
     ) -> None:
         """`moments_every` is (K_u, K_v), in rounds. See `DiLoCo` for the other arguments and the
@@ -62,7 +63,9 @@ class DesLoc(Method):
             exchange=WithMoments(inner, moments_every),
             step=Nesterov(outer_lr, outer_momentum),
         )
-        super().__init__(rounds, keep={"inner": inner, **(keep or {})}, resume_from=resume_from)
+        super().__init__(
+            rounds, keep={"inner": inner, **(keep or {})}, project=project, resume_from=resume_from
+        )
 
 
 class WithMoments(AllReduce):

@@ -30,7 +30,7 @@ from atoll.rounds.timing.choose_schedule import choose_schedule
 from atoll.rounds.timing.scheduling import RoundLate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -79,6 +79,7 @@ class DiLoCo(Method):
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
@@ -116,6 +117,9 @@ class DiLoCo(Method):
             outer_device: "cuda" keeps the outer state on the model's accelerator if it fits.
             keep: Named objects whose state joiners and checkpoints receive: learning-rate
                 schedules, gradient scalers, random generators, or anything with `state_dict()`.
+            project: A function that applies the script's constraints on its weights to the model,
+                in place. It runs after every write to the model, and on what checkpoints store.
+                Clamps and masks work without it (docs/constraints.md).
             resume_from: An earlier `state_dict()` of this job. Only changed chunks are fetched.
             earlier: Deprecated name of `resume_from`.
 
@@ -176,7 +180,9 @@ class DiLoCo(Method):
             parity_every=parity_every,
             outer_device=outer_device,
         )
-        super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
+        super().__init__(
+            rounds, keep=keep, project=project, resume_from=resume_from, earlier=earlier
+        )
 
     @property
     def layer_codecs(self) -> dict[str, str]:

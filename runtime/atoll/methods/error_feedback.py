@@ -18,8 +18,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
+from atoll.accelerator.bus import slabs
 from atoll.accelerator.host_memory import pinned
-from atoll.rounds.vectors import passes
+from atoll.rounds.vectors import passes, unchanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -133,6 +134,8 @@ class Residual:
     covers_mean = False
     """Whether e also takes the rounding of the mean (arXiv 1905.05957). The message is then
     e + Delta itself, and `AcceleratorMean.rounding` gives the next e."""
+    keeps_unchanged = False
+    """Whether a number whose Delta is 0 is sent as 0 (`atoll.rounds.vectors.unchanged`)."""
 
     def __init__(
         self, numel: int, codec: str, device: torch.device | None = None, *, pin: bool = False
@@ -159,11 +162,18 @@ class Residual:
 
         if out is None:
             out = torch.empty_like(delta)
-        if self.covers_mean:
+        if self.covers_mean and not self.keeps_unchanged:
             return torch.add(delta, self.e, out=out)
+        if self.covers_mean:
+            for slab in slabs(delta.numel(), on_host=not delta.is_cuda):
+                unchanged.add_residual(out[slab].copy_(delta[slab]), self.e[slab])
+            return out
         if not self._next_e.numel():
             self._next_e = torch.empty_like(self.e)
-        passes.feed_back(delta, self.e, out, self._next_e, codec=self.codec, weight=weight)
+        feed_back = unchanged.feed_back if self.keeps_unchanged else passes.feed_back
+        for slab in slabs(delta.numel()):
+            vectors = delta[slab], self.e[slab], out[slab], self._next_e[slab]
+            feed_back(*vectors, codec=self.codec, weight=weight)
         return out
 
     def delivered(self) -> None:

@@ -17,7 +17,7 @@ from atoll.rounds.engine import Rounds
 from atoll.rounds.timing.choose_schedule import choose_schedule
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -60,6 +60,7 @@ class LocalSGD(Method):
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
@@ -80,4 +81,6 @@ class LocalSGD(Method):
             parity_every=parity_every,
             outer_device=outer_device,
         )
-        super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
+        super().__init__(
+            rounds, keep=keep, project=project, resume_from=resume_from, earlier=earlier
+        )

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     import torch
 
@@ -88,6 +88,7 @@ class Method:
         rounds: Rounds,
         *,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
@@ -100,6 +101,7 @@ class Method:
         self.rounds = rounds
         self._has_said_unknown = False
         """The engine, with the method's three parts."""
+        rounds.constraints.use(project)
         rounds.join(resume_from, keep or {})
 
     def step(self, loss: torch.Tensor | float | None = None) -> None:
@@ -180,7 +182,8 @@ class Method:
         import torch
 
         shared = self.rounds.shared
-        if len(shared.state.current) == 1 and not shared.layout.sliced:
+        is_plain = not (shared.layout.sliced or self.rounds.constraints.is_in_use)
+        if len(shared.state.current) == 1 and is_plain:
             return self._on_host(shared.state.current[0].theta)
         return torch.cat([value.view(-1) for value in self.named_outer_parameters().values()])
 
@@ -189,6 +192,10 @@ class Method:
         named: dict[str, torch.Tensor] = {}
         for fragment, state in self.rounds.shared.by_fragment():
             named |= fragment.whole(self._on_host(state.theta))
+        if self.rounds.constraints.is_in_use:
+            from atoll.rounds.projected import projected_changes
+
+            named |= projected_changes([self.rounds.shared], self.rounds.copies)
         return self.rounds.shared.attached.as_wrapped(named)
 
     def _on_host(self, theta: torch.Tensor) -> torch.Tensor:
@@ -205,8 +212,10 @@ class Method:
         with contextlib.ExitStack() as stack:
             stack.enter_context(self.rounds.session.activity.working("evaluating or saving"))
             stack.enter_context(self.rounds.copies.set_aside())
+            project = self.rounds.constraints.for_shared_weights()
             for fragment, state in self.rounds.shared.by_fragment():
                 stack.callback(fragment.show(state.theta))
+            project()
             stack.enter_context(self.rounds.shared.attached.buffers.shown())
             yield
 

@@ -25,7 +25,7 @@ from atoll.rounds.timing.choose_schedule import choose_schedule
 from atoll.rounds.vectors import passes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -78,6 +78,7 @@ class NoLoCo(Method):
         channel: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
@@ -116,7 +117,9 @@ class NoLoCo(Method):
             outer_device=outer_device,
             **parts,
         )
-        super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
+        super().__init__(
+            rounds, keep=keep, project=project, resume_from=resume_from, earlier=earlier
+        )
 
     @property
     def beta(self) -> float:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from atoll.errors import MisuseError
 from atoll.methods.stability import warn_if_unstable
-from atoll.rounds.course.settings import Settings
+from atoll.rounds.course.settings import HOLDS_AT_ZERO, Settings
 from atoll.rounds.exchange import Mean
 from atoll.rounds.outer_step import OuterStep as OuterStep
 from atoll.rounds.vectors import passes
@@ -58,6 +58,7 @@ class Nesterov(OuterStep[Mean]):
         if not (math.isfinite(lr) and lr > 0):
             raise MisuseError(f"outer_lr must be above 0, not {lr}")
         self.lr, self.momentum = lr, momentum or 0.0
+        self._holds_at_zero = False
         self.works_in_slabs = type(self).take is Nesterov.take
         self.identity = {"outer_lr": lr}
         if momentum is not None:
@@ -74,6 +75,7 @@ class Nesterov(OuterStep[Mean]):
     def adjust(self, changed: Settings) -> None:
         self.lr = changed.get("outer_lr", self.lr)
         self.momentum = changed.get("outer_momentum", self.momentum)
+        self._holds_at_zero = changed.get(HOLDS_AT_ZERO, False)
 
     def unread(self, changed: Settings) -> tuple[str, ...]:
         is_off = "momentum" in self.kinds and not changed.get("outer_momentum", self.momentum)
@@ -87,7 +89,9 @@ class Nesterov(OuterStep[Mean]):
         if result.weight <= 0:
             return False
         if result.slabs is not None:
-            info = result.slabs.step(out, eta=self.lr, mu=self.momentum)
+            info = result.slabs.step(
+                out, eta=self.lr, mu=self.momentum, holds_at_zero=self._holds_at_zero
+            )
         else:
             info = passes.take_outer_step(
                 current.theta,
@@ -98,6 +102,7 @@ class Nesterov(OuterStep[Mean]):
                 eta=self.lr,
                 mu=self.momentum,
                 inverse_weight=result.scale,
+                holds_at_zero=self._holds_at_zero,
             )
         if not info.finite:
             logger.error(

@@ -79,6 +79,7 @@ class SparseLoCo(Method):
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         earlier: Mapping[str, Any] | None = None,
     ) -> None:
@@ -108,7 +109,9 @@ class SparseLoCo(Method):
             parity_every=parity_every,
             outer_device=outer_device,
         )
-        super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
+        super().__init__(
+            rounds, keep=keep, project=project, resume_from=resume_from, earlier=earlier
+        )
 
 
 class SparseGather(Exchange[Mean]):

@@ -24,7 +24,7 @@ from atoll.rounds.timing.quorum_rounds import QuorumRounds
 from atoll.rounds.timing.scheduling import Overlapped, Schedule
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -86,6 +86,7 @@ class StreamingDiLoCo(Method):
         parity_every: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
         overlap: int | None = None,
         earlier: Mapping[str, Any] | None = None,
@@ -139,4 +140,6 @@ class StreamingDiLoCo(Method):
             parity_every=parity_every,
             outer_device=outer_device,
         )
-        super().__init__(rounds, keep=keep, resume_from=resume_from, earlier=earlier)
+        super().__init__(
+            rounds, keep=keep, project=project, resume_from=resume_from, earlier=earlier
+        )

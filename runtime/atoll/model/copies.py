@@ -1,6 +1,7 @@
 """Keeps everything that torch or an optimizer derives from the weights in step with atoll's writes.
 
     FSDP2's gathered parameters, float8 scales, autocast's cache    are dropped
+    the script's constraints                                        are applied again
     master weights                                                  follow the model
     any other copy                                                  is reported
 
@@ -15,6 +16,7 @@ from typing import Any
 
 import torch
 
+from atoll.model.constraints import Constraints
 from atoll.model.gathered import Gathered
 from atoll.model.masters import Masters
 from atoll.model.optimizers import unwrapped
@@ -34,6 +36,7 @@ class WeightCopies:
         if gathered and hasattr(unwrapped(inner), "_optimizer_step_post_hooks"):
             unwrapped(inner).register_step_post_hook(lambda *_: gathered.free(prefetched=False))
         self.masters = Masters(self._parameters, inner)
+        self.constraints = Constraints(self._parameters, owner)
         self._undo_check = UndoCheck(self._parameters, inner, owner)
 
     def after_step(self, steps: int) -> None:
@@ -46,6 +49,7 @@ class WeightCopies:
     def after_write(self) -> None:
         """Call it after every lasting write to the parameters, in all processes of the island."""
         self._drop_derived()
+        self.constraints.after_write()
         self.masters.follow()
         self._undo_check.after_write()
 

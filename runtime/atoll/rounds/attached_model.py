@@ -24,6 +24,7 @@ from atoll.model.tensors import wrapped_names
 from atoll.rounds import frozen
 from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
 from atoll.rounds.screening.rule import SIZE_BYTES
+from atoll.rounds.shared_bounds import SharedBounds
 
 if TYPE_CHECKING:
     from atoll.rounds.ops import Exchanged, Staged
@@ -43,6 +44,7 @@ class AttachedModel:
         """Unless `is_collective`, islands keep their own buffers, and a joiner copies a state
         holder's."""
         self.buffers = SharedBuffers(model)
+        self.bounds = SharedBounds()
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""
         self._method, self._is_collective = method, is_collective
@@ -113,9 +115,13 @@ class AttachedModel:
     # --- the op that closes a round ---------------------------------------------------------------
 
     def contribute(self, staged: Staged, turn: int) -> None:
-        """Appends this island's buffers to the memo if they fit."""
-        if not (self.buffers and self._is_collective):
-            return
+        """Appends this island's buffers and new bounds to the memo if they fit."""
+        if self.buffers and self._is_collective:
+            self._append_buffers(staged, turn)
+        if self._is_collective:
+            self.bounds.contribute(staged)
+
+    def _append_buffers(self, staged: Staged, turn: int) -> None:
         part = self.buffers.contribution(turn) if staged.weight > 0 else b""
         if len(staged.memo) + len(part) + _LENGTH_BYTES + SIZE_BYTES > MAX_MEMO_BYTES:
             part = b""
@@ -123,6 +129,7 @@ class AttachedModel:
 
     def merge_buffers(self, staged: Staged, exchanged: Exchanged) -> None:
         """Strips the buffers from the received memos and merges them into the shared state."""
+        self.bounds.merge(staged, exchanged)
         if not self._is_collective:
             self.buffers.capture()
         elif self.buffers and exchanged.memos:
@@ -136,6 +143,7 @@ class AttachedModel:
 
     def values(self) -> dict[str, Any]:
         shared: dict[str, Any] = {"frozen": self.frozen} if self.frozen else {}
+        shared |= self.bounds.values()
         return shared | ({"buffers": self.buffers.to_json()} if self.buffers else {})
 
     def check_values(self, values: Mapping[str, Any]) -> None:
@@ -147,6 +155,7 @@ class AttachedModel:
 
         Older checkpoints have no buffers. If a live job shares none, this island stops sharing too.
         """
+        self.bounds.take_values(values)
         if "buffers" in values:
             self.buffers.load_json(values["buffers"])
         elif is_live and self.buffers:

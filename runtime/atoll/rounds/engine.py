@@ -29,12 +29,14 @@ from atoll.model.tensors import parameters_of
 from atoll.rounds import roll_call
 from atoll.rounds.course.helm import Helm
 from atoll.rounds.course.pilot import Pilot
+from atoll.rounds.course.row_momentum import RowMomentum
 from atoll.rounds.exchange import Exchanged, PendingOp, Staged
 from atoll.rounds.exchange_thread import Background, Inline
 from atoll.rounds.keeping.following import FollowingSchedules
 from atoll.rounds.keeping.inner_settings import InnerSettings
 from atoll.rounds.options import check_options
 from atoll.rounds.parity import Guard
+from atoll.rounds.projected import ProjectedTheta
 from atoll.rounds.resuming import changed_on_resume
 from atoll.rounds.saved import SavedOuter
 from atoll.rounds.schedule import closes, fragment_of, round_of
@@ -105,9 +107,12 @@ class Rounds:
             session, model, name, schedule, exchange, step, channel=channel, device=outer_device
         )
         exchange.open(self.shared)
-        self.saved = SavedOuter(self.shared, model, schedule, exchange, step)
         self.vote = self.shared.island
         self.copies = session.sibling.once(lambda: WeightCopies(model, inner, name))
+        self.constraints = self.copies.constraints
+        self._projected = ProjectedTheta(self.shared, self.copies)
+        self.shared.attached.bounds.found = self.constraints.found
+        self.saved = SavedOuter(self.shared, model, schedule, exchange, step, self._projected)
         self.fragments = len(self.shared.layout.fragments)
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
@@ -162,6 +167,8 @@ class Rounds:
             self.helm.rate.include(other)
         if self.session.sibling.is_first:
             self._optimizers = [part for one in (self.inner, *others) for part in parts_of(one)]
+            self._watch_edits()
+            RowMomentum(self._optimizers, self._islands_for_rows)
         saved.register_own_state(keep, self.inner, self.own_tensors, masters)
         made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
         shared.inner_settings = made.described
@@ -206,6 +213,19 @@ class Rounds:
             # After a resume, the ops left over from the last round carry this one's first steps.
             self.tally.record_share(shared.round - 1, True)
 
+    def _islands_for_rows(self) -> int:
+        """Returns 1 unless a policy adjusts the inner optimizer, as `Auto` does."""
+        is_adjusted = self.pilot.stopwatch is not None and self.shared.course.rules > 1
+        return max(1, self.pilot.islands) if is_adjusted else 1
+
+    def _watch_edits(self) -> None:
+        constraints, shared = self.constraints, self.shared
+        if constraints.project is None:
+            constraints.watch.watch(self._optimizers)
+        constraints.of_job = lambda: (
+            shared.attached.bounds.bounds if shared.course.rules > 1 else None
+        )
+
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
         if self._is_released:
@@ -217,6 +237,9 @@ class Rounds:
         self._following.after_step(steps)
         if self.session.sibling.is_first:
             self.copies.after_step(steps)
+            self.constraints.watch.before_method()
+            if self.pilot.islands > 1 and not self.session.shard:
+                self.constraints.report()
         self._room.after_step()
         if stopwatch is not None:
             is_due = self.fragments > 1 or self.tally.steps_in_round >= self.due
@@ -227,6 +250,8 @@ class Rounds:
             self.session.between_steps()
             self.schedule.run(self.tally.steps_in_round)
             self._halt_if_ordered()
+        if self.session.sibling.is_first:
+            self.constraints.watch.after_method()
         if stopwatch is not None:
             stopwatch.resume()
 
@@ -332,6 +357,8 @@ class Rounds:
             settled = self.shares.settle(exchanged)
         if settled is not None and staged.late:  # A late island carries its data share over.
             self._enter_round(self.running + 1)
+        if not mid_step:
+            self._before_write(is_merge=True)
         if is_corrupt and not mid_step:
             self._heal(exchanged)
         elif final:
@@ -444,7 +471,7 @@ class Rounds:
             slabs=None if residence is None else SlabOp(residence, current, fragment),
             buffer=buffer,
             late=late,
-            changed=plan.changed,
+            changed=self.exchange.op_settings(plan.changed),
         )
 
     def _enter_round(self, round_: int) -> None:
@@ -586,6 +613,7 @@ class Rounds:
     def catch_up(self) -> None:
         """Brings the clock, the schedules and the model up to date, and resets the parameters if
         their contribution was refused. Raises NotFinite or Expelled if it recurs."""
+        self._before_write(is_merge=True)
         self.schedule.merge.catch_up(self.shared)
         self.pilot.look(max(self.running, self.round))
         self._following.advance_to(self.pilot.position.steps)
@@ -594,9 +622,14 @@ class Rounds:
         if self.guard.take_refusal(self._optimizers) | self.screen.take_reset(self._optimizers):
             self.helm.rate.ramp_fresh(self._optimizers)
             self.reset_model()
+        self._projected.refresh()
+
+    def _before_write(self, *, is_merge: bool) -> None:
+        self.session.sibling.once(lambda: self.constraints.before_write(is_merge=is_merge))
 
     def reset_model(self) -> None:
         """Writes the shared parameters to the model."""
+        self._before_write(is_merge=False)
         self.shared.write_to_model()
         self.session.sibling.once(self.copies.after_write)
         self.schedule.merge.on_reset()

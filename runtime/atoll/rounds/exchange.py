@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic
 
-from atoll.rounds.course.settings import Adjustable
+from atoll.rounds.course.settings import Adjustable, Settings
 from atoll.rounds.ops import Exchanged, Mean, OpMetadata, PendingOp, Result, Staged, without
 from atoll.rounds.screening import rule
 from atoll.rounds.shares import LedgerShares, Shares
@@ -83,6 +83,10 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     @abstractmethod
     def bytes_per_round(self, members: int) -> float:
         """Returns the payload bytes that this island sends per round, given `members` islands."""
+
+    def op_settings(self, planned: Settings) -> Settings:
+        """Returns the settings of an op, which all parts and any later replay `adjust` to."""
+        return planned
 
     def describe(
         self,

@@ -71,7 +71,8 @@ class JobState:
             if "course" in values:
                 course = courses.from_json(values["course"])
             else:  # Older versions counted only rounds and samples.
-                course = courses.Course(done=Work(round_ * self.script_steps, ledgers.used(ledger)))
+                done = Work(round_ * self.script_steps, ledgers.used(ledger))
+                course = courses.Course(done=done, rules=1)
             point = resume_point_from_json(values["beginning"]) if "beginning" in values else None
         except (KeyError, TypeError, ValueError, IndexError) as error:
             raise MismatchError(

@@ -83,7 +83,8 @@ def resumed(values: Mapping[str, Any], script: Script) -> Resumed:
     if "course" in values:
         course = courses.from_json(values["course"])
     else:  # Older versions counted only rounds and samples.
-        course = courses.Course(done=Work(round_ * stored["sync_every"], ledgers.used(ledger)))
+        done = Work(round_ * stored["sync_every"], ledgers.used(ledger))
+        course = courses.Course(done=done, rules=1)
     inner = course.inner.keys() & script.inner.keys()
     old = {**stored, "overlaps": ledger.lead, **{name: course.inner[name] for name in inner}}
     new = {**script.identity, "overlaps": script.overlaps, **{n: script.inner[n] for n in inner}}

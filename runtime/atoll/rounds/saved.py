@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from atoll.rounds.course.settings import Adjustable, Settings
     from atoll.rounds.exchange import Exchange
     from atoll.rounds.keeping.own_state import OwnTensors
+    from atoll.rounds.projected import ProjectedTheta
     from atoll.rounds.shared import SharedOuter
 
 logger = logging.getLogger(__name__)
@@ -58,8 +59,10 @@ class SavedOuter(SavedState):
         schedule: Adjustable,
         exchange: Exchange[Any],
         step: Adjustable,
+        projected: ProjectedTheta,
     ) -> None:
         self.shared, self._model = shared, model
+        self._projected = projected
         self._session, self._layout, self._state = shared.session, shared.layout, shared.state
         self._exchange, self._parts = exchange, (schedule, exchange, step)
         self.first_settings: Settings = {}
@@ -167,13 +170,15 @@ class SavedOuter(SavedState):
             large = not self._session.settings.checkpoint_own
             kept = kept or self.shared.kept_sync.saved(self.round, large=large)
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
+        theta, ready = groups[_GROUPS["theta"]], self._state.write_back()
+        groups[_GROUPS["theta"]], ready = self._projected.for_checkpoint(theta, ready)
         return Snapshot(
             round=self.round,
             op_number=self.shared.op_number,
             values=values | self._description.values() | {"peaks": list(self.shared.peaks)},
             groups=groups | self._description.groups(),
             lease=self._state.lend(host_only=True),
-            ready=self._state.write_back(),
+            ready=ready,
             pieces=self._layout.pieces,
         )
 

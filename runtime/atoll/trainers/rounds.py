@@ -71,7 +71,7 @@ class TrainerRounds:
         """Takes the arguments of a callback. Raises MisuseError if one is invalid."""
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
-        if method is None and (rounds is not None or options):
+        if method is None and (rounds is not None or options.keys() - {"project"}):
             method = atoll.Auto if options.keys() & _ONLY_AUTO else atoll.DiLoCo
         self.chooses = method in (None, atoll.Auto)
         """Whether the script leaves it to atoll when to exchange."""

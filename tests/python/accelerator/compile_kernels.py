@@ -42,7 +42,9 @@ def call_all():
     # Triton treats a count of 1 as a constant, and compiles other code for multiples of 16.
     for count in (1, 4096):
         x = torch.zeros(count)
-        vectors.take_outer_step(x, x, x, x, x, eta=0.7, mu=0.9, inverse_weight=1.0)
+        vectors.take_outer_step(
+            x, x, x, x, x, eta=0.7, mu=0.9, inverse_weight=1.0, holds_at_zero=count > 1
+        )
         vectors.add_weighted(x, x, 0.5)
         vectors.divide(x, 3.0)
         adamw.apply_fused(adamw.AdamW(), x, x, x, x, step=1)
@@ -55,7 +57,8 @@ def call_all():
         wire = torch.zeros(_core.encoded_bytes(codec, x.numel()), dtype=torch.uint8)
         codecs.encode(codec, x, wire)
         codecs.decode(codec, wire, x, accumulate=True)
-        codecs.feed_back(codec, x, x, x, x, weight=0.5)
+        codecs.feed_back(codec, x, x, x, x, weight=0.5, ternary=codec == "two_bit")
+    codecs.encode("two_bit", x, wire, ternary=True)
     for chunks in (1, 3):
         digests.digests_of(torch.zeros(chunks << 18))
     layout = SparseLayout([(64, 64)])

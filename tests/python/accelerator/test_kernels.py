@@ -70,6 +70,47 @@ def test_non_finite_values_decode_as_nan(codec):
     assert out[[7, 300, 301]].isnan().all()
 
 
+@pytest.mark.parametrize("weight", [1.0, 0.37])
+def test_ternary_blocks(weight):
+    random = torch.Generator().manual_seed(0)
+    blocks = torch.randn(24, 256, generator=random)
+    blocks[1, ::2], blocks[2, 9], blocks[3, 9], blocks[4, :40] = 0, -0.0, 1e3, 1e-5
+    blocks[5] = blocks[5] ** 5
+    blocks[6, 3], blocks[7, :2] = 0, torch.tensor([0, torch.inf])
+    blocks[6] *= 5e37
+    x = torch.cat([blocks.view(-1), numbers(256 * 6, 1), blocks[1, :77]])
+    want = torch.zeros(_core.encoded_bytes("two_bit", len(x)), dtype=torch.uint8)
+    _core.encode("two_bit", x * weight, len(x), want, ternary=True)
+    assert (want[3 : 24 * 68 : 68] >= 128).nonzero().flatten().tolist() == [1, 2, 3, 4, 5, 6]
+    own, got, out = to_device(x, torch.zeros_like(want), torch.zeros_like(x))
+    codecs.encode("two_bit", own, got, weight=weight, ternary=True)
+    assert torch.equal(got.cpu(), want)
+    _core.decode("two_bit", want, len(x), decoded := torch.empty_like(x))
+    codecs.decode("two_bit", got, out)
+    assert same_bits(out, decoded)
+
+    options = {"weight": weight, "ternary": True}
+    d, r = to_device(x, residual := torch.zeros_like(x))
+    passes.feed_back(x, residual, x, residual, codec="two_bit", **options)
+    codecs.feed_back("two_bit", d, r, d, r, **options)
+    assert same_bits(d, x)
+    assert same_bits(r, residual)
+    assert torch.equal(x == 0, decoded == 0)
+
+
+def test_a_step_that_holds_at_zero():
+    theta, momentum, total = (torch.randn(3001) for _ in range(3))
+    theta[:4], total[::2], total[::4] = -0.0, 0.0, -0.0
+    options = {"eta": 0.7, "mu": 0.9, "inverse_weight": 1.0, "holds_at_zero": True}
+    new, velocity = torch.empty(3001), torch.empty(3001)
+    passes.take_outer_step(theta, momentum, total, new, velocity, **options)
+    assert torch.equal(new.view(torch.int32) == theta.view(torch.int32), total == 0)
+    t, m, s = to_device(theta, momentum, total)
+    vectors.take_outer_step(t, m, s, t, m, **options)
+    assert same_bits(t, new)
+    assert same_bits(m, velocity)
+
+
 @pytest.mark.parametrize("codec", CODECS)
 def test_error_feedback(codec):
     count = 256 * 5 + 3

@@ -113,7 +113,12 @@ def hold_some(model: Model, round_: int) -> None:
         model.blocks[1].weight.data[3] = 0
 
 
-def run(name: str, folder: Path) -> list[str]:
+def run(name: str) -> list[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        return run_in(Path(folder), name)
+
+
+def run_in(folder: Path, name: str) -> list[str]:
     """Returns a digest of each island's parameters, outer state and private tensors."""
     kind, founders, options = RUNS[name]
     resume = threading.Event()
@@ -160,14 +165,11 @@ def digest_of(island: Island) -> str:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_results_match_the_golden_digests(name, tmp_path):
-    assert run(name, tmp_path) == json.loads(TABLE.read_text())[name]
+def test_results_match_the_golden_digests(name):
+    assert run(name) == json.loads(TABLE.read_text())[name]
 
 
 if __name__ == "__main__":
     chosen = sys.argv[1:] or list(RUNS)
-    table = json.loads(TABLE.read_text())
-    for name in chosen:
-        with tempfile.TemporaryDirectory() as folder:
-            table[name] = run(name, Path(folder))
+    table = json.loads(TABLE.read_text()) | {name: run(name) for name in chosen}
     TABLE.write_text(json.dumps(table, indent=2) + "\n")

@@ -24,6 +24,7 @@ _LOG_ROUND = tl.constexpr(0x00800000 - 0x003504F4)
 _SHRINK = tl.constexpr(2.0**-9)
 _OUTER_OF_MEAN = tl.constexpr(958.4)
 _THIRD = tl.constexpr(float.fromhex("0x1.555556p-2"))
+_NEXT_TO_NOTHING = tl.constexpr(2.0**-24)
 
 
 @triton.jit
@@ -87,7 +88,40 @@ def sum_magnitudes(
 
 
 @triton.jit
-def quantize(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
+def _ternary_where_needed(
+    x: tl.tensor, largest: tl.tensor, headers: tl.tensor, codes: tl.tensor
+) -> tl.tensor:
+    """Returns two_bit's headers and codes as csrc/atoll/codec/ternary.cpp leaves them."""
+    magnitudes = _bits(x) & _MAGNITUDE
+    lows = tl.sum((magnitudes < _bits(headers * 0.125)[:, None]).to(tl.int32), 1)
+    negligibles = tl.sum((magnitudes < _bits(headers * 0.015625)[:, None]).to(tl.int32), 1)
+    has_misfit = (tl.min(magnitudes, 1) == 0) | (_bits(largest) > _bits(headers * 16.0))
+    is_usable = (_bits(headers) > 0) & (_bits(headers) < _INFINITE)
+    is_needed = is_usable & (has_misfit | (lows > 128) | (negligibles > 32))
+    if tl.max(is_needed.to(tl.int32), 0) > 0:
+        top = _bounded(largest)
+        finite = _float(tl.where(magnitudes < _INFINITE, magnitudes, 0))
+        sizes = _nearest(finite * tl.div_rn(top * 0 + 256.0, top)[:, None] * 16.0)
+        most_carried, best_mean = top * 0, top * 0 + 4096.0
+        for halvings in tl.static_range(5):
+            is_above = sizes > (2048 >> halvings)
+            total = tl.sum(tl.where(is_above, sizes, 0), 1).to(tl.float32)
+            count = tl.maximum(tl.sum(is_above.to(tl.int32), 1), 1).to(tl.float32)
+            mean = tl.div_rn(total, count)
+            best_mean = tl.where(mean * total > most_carried, mean, best_mean)
+            most_carried = tl.maximum(mean * total, most_carried)
+        level = _bounded(top * (best_mean * 0.000244140625))
+        outer, inner = tl.where(_bits(x) < 0, 0, 3), tl.where(magnitudes == 0, 1, 2)
+        ternary = tl.where(magnitudes > _bits(level * 0.5)[:, None], outer, inner)
+        headers = tl.where(is_needed, -level, headers)
+        codes = tl.where(is_needed[:, None], ternary, codes)
+    return headers, codes
+
+
+@triton.jit
+def quantize(
+    x: tl.tensor, sums: tl.tensor, codec: tl.constexpr, ternary: tl.constexpr
+) -> tl.tensor:
     """Quantizes x [rows, 256] into (headers [rows], codes [rows, 256]). `sums` comes from
     `sum_magnitudes`."""
     magnitudes = _bits(x) & _MAGNITUDE
@@ -115,6 +149,8 @@ def quantize(x: tl.tensor, sums: tl.tensor, codec: tl.constexpr) -> tl.tensor:
         codes = _nearest(tl.where(is_finite, x, 0.0) * inverse[:, None] + 1.5)
         codes = tl.where(is_valid[:, None], tl.minimum(tl.maximum(codes, 0), 3), 0)
         headers = tl.where(is_valid, outer, _float(largest.to(tl.int32) * 0 + _NAN))
+        if ternary:
+            headers, codes = _ternary_where_needed(x, largest, headers, codes)
     return headers, codes
 
 
@@ -134,6 +170,8 @@ def dequantize(headers: tl.tensor, codes: tl.tensor, codec: tl.constexpr) -> tl.
     else:
         levels = tl.where((codes == 1) | (codes == 2), scale * _THIRD, scale + codes * 0.0)
         values = tl.where(codes < 2, -levels, levels)
+        inner = tl.where(codes == 1, 0.0, -scale * _NEXT_TO_NOTHING)
+        values = tl.where(scale < 0, tl.where((codes == 1) | (codes == 2), inner, -values), values)
     return values
 
 
@@ -144,6 +182,7 @@ def encode_blocks(
     weight: tl.tensor,
     blocks: tl.tensor,
     codec: tl.constexpr,
+    ternary: tl.constexpr,
     rows: tl.constexpr,
     block_bytes: tl.constexpr,
 ) -> None:
@@ -153,7 +192,7 @@ def encode_blocks(
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
     sums = sum_magnitudes(x, x, weight, blocks, codec, False, rows)
     numbers = tl.load(x + at, mask=in_range[:, None], other=0.0) * weight
-    headers, codes = quantize(numbers, sums, codec)
+    headers, codes = quantize(numbers, sums, codec, ternary)
     begin = row * block_bytes
     tl.store((out + begin).to(tl.pointer_type(tl.float32)), headers, mask=in_range)
     if codec == _INT8:
@@ -215,6 +254,7 @@ def feed_back_blocks(
     weight: tl.tensor,
     blocks: tl.tensor,
     codec: tl.constexpr,
+    ternary: tl.constexpr,
     rows: tl.constexpr,
 ) -> None:
     """Computes x = residual + delta, message = C(weight * x) / weight, and left = x - message."""
@@ -225,7 +265,7 @@ def feed_back_blocks(
     x = tl.load(residual + at, mask=in_range, other=0.0) + tl.load(
         delta + at, mask=in_range, other=0.0
     )
-    headers, codes = quantize(x * weight, sums, codec)
+    headers, codes = quantize(x * weight, sums, codec, ternary)
     sent = dequantize(headers[:, None], codes, codec)
     sent = tl.div_rn(sent, sent * 0 + weight)
     tl.store(message + at, sent, mask=in_range)

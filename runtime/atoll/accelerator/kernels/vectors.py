@@ -123,6 +123,7 @@ def take_outer_step(
     eta: tl.tensor,
     mu: tl.tensor,
     has_momentum: tl.constexpr,
+    holds_at_zero: tl.constexpr,
     tile: tl.constexpr,
 ) -> None:
     """Takes a Nesterov step along total * inverse_weight, or a plain step without momentum."""
@@ -137,7 +138,10 @@ def take_outer_step(
     old = tl.load(theta + at, mask=mask, other=0.0)
     if has_momentum:
         tl.store(momentum_out + at, velocity, mask=mask)
-    tl.store(theta_out + at, old - eta * step, mask=mask)
+    new = old - eta * step
+    if holds_at_zero:
+        new = tl.where(summed == 0, old, new)
+    tl.store(theta_out + at, new, mask=mask)
 
 
 @triton.jit

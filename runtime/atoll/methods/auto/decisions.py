@@ -11,7 +11,7 @@ from urllib.parse import quote
 from atoll import rotation
 from atoll.errors import MisuseError
 from atoll.rounds.course.settings import SLOW, Settings, check
-from atoll.rounds.course.state import RoundPlan
+from atoll.rounds.course.state import RoundPlan, known_rules
 
 logger = logging.getLogger(__name__)
 
@@ -20,13 +20,16 @@ DRAWS_APART = "draws_apart"
 """Marks the rounds of an island with its own random numbers. Older releases gave all the same."""
 
 
-def append(folder: Path, island: str, plans: list[RoundPlan], *, draws_apart: bool) -> None:
+def append(
+    folder: Path, island: str, plans: list[RoundPlan], *, draws_apart: bool = False, rules: int = 1
+) -> None:
     """Adds a line for each round to the island's file. A full disk does not end training."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         apart = {DRAWS_APART: True} if draws_apart else {}
+        marks = {**apart, "rules": rules} if rules > 1 else apart
         text = "".join(
-            json.dumps({"round": one.round, **one.changed, **apart}) + "\n" for one in plans
+            json.dumps({"round": one.round, **one.changed, **marks}) + "\n" for one in plans
         )
         rotation.append(folder / f"decisions-{quote(island, safe='')}.jsonl", text.encode())
     except OSError as error:
@@ -44,12 +47,18 @@ def read(path: Path) -> dict[int, dict[str, Any]]:
                 settings = json.loads(line)
                 round_ = int(settings.pop("round"))
                 found[round_] = distinct.setdefault(repr(settings), settings)
+                known_rules(settings.get("rules", 1))
                 check({name: settings[name] for name in NAMES}, NAMES)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise MisuseError(f"replay: {file} is not a record of decisions: {error}") from None
     if not found:
         raise MisuseError(f"replay: {path} has no decisions; name the log folder of an earlier run")
     return found
+
+
+def take_rules(record: dict[int, dict[str, Any]]) -> int:
+    """Removes the job's rules from the result of `read`, and returns them."""
+    return int(max([settings.pop("rules", 1) for settings in record.values()]))
 
 
 def describe(chosen: Settings, fragments: int = 1) -> str:

@@ -24,7 +24,7 @@ from atoll.methods.method import Method, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.model.optimizers import is_normalized
 from atoll.rounds.course.settings import Settings, check
-from atoll.rounds.course.state import Course, RoundPlan
+from atoll.rounds.course.state import RULES, Course, RoundPlan
 from atoll.rounds.engine import Rounds
 from atoll.rounds.island.vote import IslandVote
 from atoll.rounds.options import check_options
@@ -34,7 +34,7 @@ from atoll.rounds.timing.scheduling import Overlapped, Schedule
 from atoll.state.manifest import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -85,6 +85,7 @@ class Auto(Method):
         channel: int = 1,
         outer_device: str | torch.device | None = None,
         keep: Mapping[str, object] | None = None,
+        project: Callable[[], object] | None = None,
         resume_from: Mapping[str, Any] | None = None,
     ) -> None:
         """Joins the job and loads its state. A setting that is given stays fixed, and the others
@@ -115,6 +116,7 @@ class Auto(Method):
         check_options(budget=budget, sync_every=sync_every, fragments=is_cut, quorum=quorum)
         replayed = {} if replay is None else decisions.read(Path(replay))
         marks = [one.pop(decisions.DRAWS_APART, False) for one in replayed.values()]
+        rules = decisions.take_rules(replayed) if replayed else RULES
         policy = AutoPolicy(
             given=given,
             budget=budget,
@@ -158,11 +160,12 @@ class Auto(Method):
         gather = partial(rounds.vote.gather_before_joining, model=model)
         sizes = [sum(gather(fragment.numel)) for fragment in shared.layout.fragments]
         policy.numel, policy.largest = sum(sizes), max(sizes) / sum(sizes)
-        shared.course = Course(plans=(RoundPlan(round=0, changed=policy.first),))
+        policy.exact = sum(gather(sum(numbers.count for numbers in exchange.exact)))
+        shared.course = Course(plans=(RoundPlan(round=0, changed=policy.first),), rules=rules)
         shared.ledger = replace(shared.ledger, steps=(policy.first["sync_every"],) * 2)
         self._recorded = -1
         self._told: tuple[int, float, object] = (0, math.inf, None)  # round, steps, the rest
-        super().__init__(rounds, keep=keep, resume_from=resume_from)
+        super().__init__(rounds, keep=keep, project=project, resume_from=resume_from)
         if marks and not any(marks):
             session.draws.are_apart = False
 
@@ -186,8 +189,10 @@ class Auto(Method):
         if session.shard == 0 and (new := [one for one in plans if one.round > self._recorded]):
             self._recorded = new[-1].round
             if session.settings.log_dir is not None:
-                apart = session.draws.are_apart
-                decisions.append(session.settings.log_dir, session.island, new, draws_apart=apart)
+                apart, rules = session.draws.are_apart, self.rounds.pilot.course.rules
+                decisions.append(
+                    session.settings.log_dir, session.island, new, draws_apart=apart, rules=rules
+                )
             self._tell()
 
     def _tell(self) -> None:
@@ -211,6 +216,8 @@ class _CoarseFeedback(AllReduce):
     """Uses error feedback only while the codec has two bits, so that the codec may change."""
 
     residual_type = _WholeResidual
+    spares_small_tensors = True
+    exact_zeros = AllReduce.exact_zeros | {recipe.FINE}  # It rounds a hundredth of a mean to 0.
 
     def __init__(self, codec: str) -> None:
         super().__init__(codec, error_feedback=codec == recipe.COARSE)

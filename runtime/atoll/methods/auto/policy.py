@@ -16,6 +16,7 @@ from atoll.rounds.course.progress import progress_of
 from atoll.rounds.course.report import RoundReport, Timing
 from atoll.rounds.course.settings import SLOW, Settings
 from atoll.rounds.course.state import Course
+from atoll.rounds.vectors.encoded import CODECS
 from atoll.state.fetch import SMALLEST_PART
 
 _HISTORY = 7
@@ -32,10 +33,11 @@ is about half of the pace planned for the end of a run."""
 @dataclass(slots=True, kw_only=True)
 class AutoPolicy:
     """Implements `Policy`. See `Auto` for the attributes. `numel` counts an island's parameters,
-    and `largest` is the largest fragment's part of them."""
+    and `largest` is the largest fragment's part of them. `exact` of them also travel in fp32."""
 
     numel: int = 1
     largest: float = 1.0
+    exact: int = 0
     given: Settings = field(default_factory=dict)
     budget: float | None = None
     is_normalized: bool = True
@@ -51,6 +53,8 @@ class AutoPolicy:
     def choose(
         self, course: Course, reports: Sequence[RoundReport], *, round_: int, islands: int
     ) -> tuple[Settings, Mapping[str, Any]]:
+        if course.rules == 1 and self.exact:
+            return replace(self, exact=0).choose(course, reports, round_=round_, islands=islands)
         # These reports close round_ - 2, and time the exchange before that.
         timed = course.plan_of(round_ - 3).changed.get("codec", recipe.COARSE)
         timings = [report.timing for report in reports if report.timing]
@@ -100,7 +104,8 @@ class AutoPolicy:
         return replace(now, exchanges_left=max(left - memory["served"] / each, least))
 
     def _bytes(self, codec: str | None, islands: int) -> int:
-        return math.ceil(all_reduce_bytes(math.ceil(self.numel * _bits(codec) / 8), islands))
+        nbytes = math.ceil(self.numel * _bits(codec) / 8) + 4 * self.exact * (codec in CODECS)
+        return math.ceil(all_reduce_bytes(nbytes, islands))
 
 
 def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:

@@ -77,6 +77,11 @@ class Pilot:
         return self._course
 
     @property
+    def islands(self) -> int:
+        """The number of islands that have a data share."""
+        return len(self._ledger.shares)
+
+    @property
     def wanted(self) -> Settings:
         """The settings that were asked for, whether or not they apply yet."""
         return {**self._course.pinned, **self._asked}

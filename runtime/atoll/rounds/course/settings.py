@@ -14,6 +14,9 @@ Settings = Mapping[str, Any]
 
 SLOW = "slow"
 """A policy may add this setting: the steps of the islands that take fewer, by island name."""
+HOLDS_AT_ZERO = "holds_at_zero"
+"""An exchange may add this setting to an op: a mean of 0 says that no island has changed the
+number, so the outer step must not move it."""
 
 _RANGES: dict[str, tuple[str, Callable[[float], bool]]] = {
     "sync_every": ("a whole number, at least 1", lambda x: isinstance(x, int) and x >= 1),

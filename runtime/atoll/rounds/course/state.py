@@ -17,6 +17,10 @@ from atoll.rounds.course.report import RoundReport
 from atoll.rounds.course.settings import Settings
 from atoll.rounds.work import Work
 
+RULES = 2
+"""The rules of arithmetic that a new job follows. A job keeps those that it began with, and 1 are
+those up to release 0.2. docs/codecs.md lists the differences."""
+
 _PLANS_KEPT = 3
 """The last closed round may have fragments in flight, and up to two rounds are open."""
 
@@ -44,6 +48,7 @@ class Course:
         log: The latest changes of course, oldest first.
         obeyed: The number of the last operator's order that was applied.
         inner: The inner optimizer's and its schedules' settings, as the script made them.
+        rules: See `RULES`.
     """
 
     done: Work = field(default_factory=Work)
@@ -55,6 +60,7 @@ class Course:
     log: tuple[Order, ...] = ()
     obeyed: int = 0
     inner: Settings = field(default_factory=dict)
+    rules: int = RULES
 
     def plan_of(self, round_: int) -> RoundPlan:
         """Returns a round's plan. A round without one has the settings of the one before."""
@@ -104,6 +110,13 @@ def planned(course: Course, rounds: range, chosen: Settings, *, default_steps: i
     return replace(course, plans=(*earlier, replace(plan, reach=reach)))
 
 
+def known_rules(rules: object) -> int:
+    """Returns `rules`. Raises ValueError unless this version can follow them."""
+    if not (isinstance(rules, int) and 1 <= rules <= RULES):
+        raise ValueError(f"the job follows rules {rules!r}, which need a newer version of atoll")
+    return rules
+
+
 def to_json(course: Course) -> dict[str, Any]:
     """Encodes a course as a JSON value."""
     return {
@@ -116,6 +129,7 @@ def to_json(course: Course) -> dict[str, Any]:
         "log": [asdict(order) for order in course.log],
         "obeyed": course.obeyed,
         "inner": course.inner,
+        "rules": course.rules,
     }
 
 
@@ -134,4 +148,5 @@ def from_json(value: Mapping[str, Any]) -> Course:
         log=orders_from(value.get("log", ())),
         obeyed=int(value.get("obeyed", 0)),
         inner=dict(value.get("inner", {})),
+        rules=known_rules(value.get("rules", 1)),
     )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import torch
 
 from atoll.errors import MisuseError
-from atoll.model.tensors import local_of
+from atoll.rounds import projected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from atoll.data.shards.plan import ShardPlan
     from atoll.data.sites.batches import Answer
     from atoll.rounds.engine import Rounds
+    from atoll.rounds.shared import SharedOuter
     from atoll.session import Session
     from atoll.session.small_island import SmallIslandSession
 
@@ -99,12 +100,8 @@ class SmallIslandMethod:
         rounds = self._methods[0].rounds
         with contextlib.ExitStack() as stack:
             stack.enter_context(rounds.session.activity.working("evaluating or saving"))
-            stack.enter_context(rounds.copies.set_aside())
+            stack.enter_context(projected.shown(self._siblings(), rounds.copies))
             stack.enter_context(rounds.shared.attached.buffers.shown())
-            for name, theta in self._theta().items():
-                local = local_of(rounds.shared.layout.trained[name]).data
-                stack.callback(local.copy_, local.to("cpu", copy=True))
-                local.copy_(theta)
             yield
 
     def state_dict(self) -> dict[str, Any]:
@@ -150,17 +147,13 @@ class SmallIslandMethod:
 
     def _theta(self) -> dict[str, torch.Tensor]:
         """Returns the shared values of this process's part of the parameters."""
-        resharded = self._methods[0].rounds.shared.layout.resharded
-        if resharded is None:
-            return _theta_of(self._methods[0])
-        return resharded.assemble([_theta_of(method) for method in self._methods])
+        rounds, siblings = self._methods[0].rounds, self._siblings()
+        is_constrained = rounds.constraints.is_in_use
+        changes = projected.projected_changes(siblings, rounds.copies) if is_constrained else {}
+        return projected.theta_of(siblings) | changes
 
-
-def _theta_of(method: Method) -> dict[str, torch.Tensor]:
-    named: dict[str, torch.Tensor] = {}
-    for fragment, state in method.rounds.shared.by_fragment():
-        named |= fragment.whole(state.theta.cpu())
-    return named
+    def _siblings(self) -> list[SharedOuter]:
+        return [method.rounds.shared for method in self._methods]
 
 
 def _state_of(group: int, state: Mapping[str, Any]) -> object:

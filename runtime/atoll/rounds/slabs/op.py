@@ -20,7 +20,7 @@ from atoll.accelerator import host_memory
 from atoll.accelerator.bus import slabs
 from atoll.rounds.slabs.sample import decoded_sample, sample_of
 from atoll.rounds.slabs.sweep import Sweep
-from atoll.rounds.vectors import passes
+from atoll.rounds.vectors import passes, unchanged
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,6 +41,7 @@ class Feedback(Protocol):
     e: torch.Tensor
     codec: str
     covers_mean: bool
+    keeps_unchanged: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -83,6 +84,7 @@ class SlabOp:
         self._feedback: Feedback | None = None
         self._is_model_kept = self._has_stepped = False
         self._vectors: Vectors = {}
+        self._copied: torch.Tensor | None = None
         self._again = Sweep(numel)  # for Deltas that are computed a second time
 
     def stage(self, model: ModelValues, anchor: StateBuffer) -> None:
@@ -117,6 +119,7 @@ class SlabOp:
             delta = sweep.delta(theta, self._model, slab)
             del theta
             norms.append(torch.linalg.vector_norm(delta))
+            mean.set_aside(slab, delta)
             samples.append(sample_of(delta, slab.start, self._numel))
             if weight > 0:
                 mean.put(slab, self._fed(delta, slab), weight)
@@ -141,6 +144,12 @@ class SlabOp:
         mean.open(self._device)
         return mean.reduce(self._message, self._numel, weight=weight, note=note, memo=memo)
 
+    def copy_residual(self, span: slice) -> torch.Tensor:
+        """Returns a copy of some of the residual. The next message reuses it to spare the bus."""
+        assert self._feedback is not None  # only an op with error feedback asks
+        self._copied = self._feedback.e[span].to(self._device, non_blocking=True, copy=True)
+        return self._copied
+
     def sample_of_mean(self) -> torch.Tensor:
         """Returns the elements of the mean that `sample` has of Delta."""
         if (mean := self._mean).is_own:
@@ -154,13 +163,15 @@ class SlabOp:
         import torch
 
         if not self._mean.is_own:
-            return self._mean.received
+            return self._mean.as_sent()
         whole = host_memory.zeros(self._numel, dtype=torch.float32)
         for slab in slabs(self._numel):
             whole[slab].copy_(self._mean_of(slab))
         return whole
 
-    def step(self, out: StateBuffer, *, eta: float, mu: float) -> passes.StepInfo:
+    def step(
+        self, out: StateBuffer, *, eta: float, mu: float, holds_at_zero: bool
+    ) -> passes.StepInfo:
         """Takes `passes.take_outer_step` along the mean, and updates the residual."""
         self._current.wait()  # The old version must be at home before it is overwritten.
         sweep, self._has_stepped = Sweep(self._numel), True
@@ -174,7 +185,14 @@ class SlabOp:
             state = {kind: self._read(self._current, kind, slab) for kind in out.home}
             if "momentum" in state:
                 sweep.hash(_BEFORE, state["momentum"])
-            sweep.step(state["theta"], state.get("momentum"), mean, eta=eta, mu=mu)
+            sweep.step(
+                state["theta"],
+                state.get("momentum"),
+                mean,
+                eta=eta,
+                mu=mu,
+                holds_at_zero=holds_at_zero,
+            )
             for kind, home in out.home.items():
                 sweep.hash(kind, state[kind])
                 if not self._is_resident:
@@ -206,18 +224,23 @@ class SlabOp:
     def _message(self, span: slice, *, is_delivered: bool = False) -> torch.Tensor:
         assert self._model is not None  # only a weight above 0 has a message
         delta = self._again.delta(self._read(self._anchor, "theta", span), self._model, span)
+        self._mean.set_aside(span, delta)
         return self._fed(delta, span, is_delivered=is_delivered)
 
     def _fed(self, delta: torch.Tensor, span: slice, *, is_delivered: bool = False) -> torch.Tensor:
         """Turns Delta into the message, in place. The residual changes if it `is_delivered`."""
         if (feedback := self._feedback) is not None:
-            e = feedback.e[span].to(self._device, non_blocking=True)
-            if feedback.covers_mean:
-                delta += e
-                left = self._mean.rounding(span, delta) if is_delivered else e
-            else:
+            e, self._copied = self._copied, None
+            e = feedback.e[span].to(self._device, non_blocking=True) if e is None else e
+            keeps = feedback.keeps_unchanged
+            if not feedback.covers_mean:
                 left = delta.new_empty(delta.shape)
-                passes.feed_back(delta, e, delta, left, codec=feedback.codec, weight=self._weight)
+                feed_back = unchanged.feed_back if keeps else passes.feed_back
+                feed_back(delta, e, delta, left, codec=feedback.codec, weight=self._weight)
+            else:
+                left = unchanged.add_residual(delta, e) if keeps else delta.add_(e)
+                if is_delivered:
+                    left = self._mean.rounding(span, left, e)
             if is_delivered:
                 feedback.e[span].copy_(left, non_blocking=True)
         return delta

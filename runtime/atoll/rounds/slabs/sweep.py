@@ -57,6 +57,7 @@ class Sweep:
         *,
         eta: float,
         mu: float,
+        holds_at_zero: bool,
     ) -> None:
         """Takes `passes.take_outer_step` in place."""
         tensors = theta, momentum, mean, theta, momentum
@@ -64,10 +65,16 @@ class Sweep:
             from atoll.accelerator import vectors
 
             self._flag = vectors.take_outer_step(
-                *tensors, eta=eta, mu=mu, inverse_weight=1.0, non_finite=self._flag
+                *tensors,
+                eta=eta,
+                mu=mu,
+                inverse_weight=1.0,
+                holds_at_zero=holds_at_zero,
+                non_finite=self._flag,
             )
         else:
-            self._is_finite &= passes.take_outer_step(*tensors, eta=eta, mu=mu).finite
+            info = passes.take_outer_step(*tensors, eta=eta, mu=mu, holds_at_zero=holds_at_zero)
+            self._is_finite &= info.finite
 
     def end(self) -> tuple[bool, defaultdict[str, passes.Digests]]:
         """Waits for the pass. Returns whether all Deltas or means were finite, and the digests."""

@@ -16,17 +16,19 @@ CODECS = frozenset({"int8", "fp4", "two_bit"})
 """Accelerators have kernels for these codecs."""
 
 
-def encode(codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0) -> None:
-    """Encodes weight * x into `out`."""
+def encode(
+    codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0, ternary: bool = False
+) -> None:
+    """Encodes weight * x into `out`. With `ternary`, two_bit uses such blocks where needed."""
     if x.is_cuda:
         from atoll.accelerator import codecs
 
-        codecs.encode(codec, x, out, weight=weight)
+        codecs.encode(codec, x, out, weight=weight, ternary=ternary)
         return
     from atoll import _core
 
     numbers = x if weight == 1 else x * weight
-    _core.encode(codec, numbers, numbers.numel(), out)
+    _core.encode(codec, numbers, numbers.numel(), out, ternary=ternary)
 
 
 def decode(

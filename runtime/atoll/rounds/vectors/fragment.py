@@ -115,6 +115,7 @@ class Fragment:
             if entry.band is None
             else entry.band.of(tensors[entry.name])
             for entry in self._entries
+            if entry.name in tensors
         }
 
     def gather(self, flat: torch.Tensor) -> None:

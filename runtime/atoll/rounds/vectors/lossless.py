@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from atoll.accelerator import host_memory
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
 
 _BLOCK = 256
@@ -53,15 +54,45 @@ def packed(values: torch.Tensor, codec: str | None) -> torch.Tensor:
 def packed_rows(
     result: torch.Tensor, codec: str | None, numel: int, row_numel: int
 ) -> list[torch.Tensor]:
-    """Packs each row of a vector by itself. `result` is fp32 [numel], or its encoding in uint8."""
+    """Packs each row of a vector by itself. `result` is fp32 [numel], or its encoding in uint8,
+    which may come from `with_exact`."""
     starts = range(0, numel, row_numel)
     if result.is_floating_point():
         return [packed(result[at : at + row_numel], codec) for at in starts]
-    size = _wire_bytes(row_numel, str(codec))
-    return [
-        _join(min(row_numel, numel - at), 0, [result[row * size : (row + 1) * size]])
-        for row, at in enumerate(starts)
-    ]
+    import torch
+
+    size, end = _wire_bytes(row_numel, str(codec)), _wire_bytes(numel, str(codec))
+    cut = end + (len(result) - end) // 12 * 8
+    indices = result[end:cut].clone().view(torch.int64)
+    values, rows = result[cut:].clone().view(torch.float32), []
+    for at, wire in zip(starts, result[:end].split(size), strict=False):  # type: ignore[no-untyped-call]
+        count, is_inside = min(row_numel, numel - at), (at <= indices) & (indices < at + row_numel)
+        blocks, raw = _patched_blocks(
+            wire, count, str(codec), indices[is_inside] - at, values[is_inside]
+        )
+        rows.append(_join(count, len(blocks), [blocks, raw.view(-1), wire]))
+    return rows
+
+
+def with_exact(wire: torch.Tensor, indices: np.ndarray, values: torch.Tensor) -> torch.Tensor:
+    """Returns an encoding, followed by the int64 indices and fp32 values of numbers that replace
+    the decoded ones."""
+    import torch
+
+    return torch.cat([wire, torch.from_numpy(indices).view(torch.uint8), values.view(torch.uint8)])
+
+
+def _patched_blocks(
+    wire: torch.Tensor, numel: int, codec: str, indices: torch.Tensor, values: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Returns the numbers of the blocks that hold these elements, and their fp32 [blocks, 256]."""
+    import torch
+
+    blocks = (indices // _BLOCK).unique()
+    if not len(blocks):
+        return blocks, values
+    whole = torch.nn.functional.pad(_decoded(wire, numel, codec), (0, -numel % _BLOCK))
+    return blocks, whole.index_copy_(0, indices, values).view(-1, _BLOCK)[blocks]
 
 
 def _join(numel: int, count: int, parts: list[torch.Tensor]) -> torch.Tensor:

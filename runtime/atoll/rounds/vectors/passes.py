@@ -166,16 +166,19 @@ def take_outer_step(
     eta: float,
     mu: float = 0.0,
     inverse_weight: float = 1.0,
+    holds_at_zero: bool = False,
 ) -> StepInfo:
     """Takes a Nesterov step, or a plain one without `momentum`. An output may alias `total`.
 
     delta        = total * inverse_weight
     momentum_out = mu * momentum + delta
     theta_out    = theta - eta * (delta + mu * momentum_out)
+
+    With `holds_at_zero`, theta keeps its bits where `total` is 0.
     """
     if theta.is_cuda:
         return _step_on_accelerator(
-            theta, momentum, total, theta_out, momentum_out, eta, mu, inverse_weight
+            theta, momentum, total, theta_out, momentum_out, eta, mu, inverse_weight, holds_at_zero
         )
     from atoll import _core
 
@@ -189,6 +192,7 @@ def take_outer_step(
         inverse_weight=inverse_weight,
         eta=eta,
         mu=mu,
+        holds_at_zero=holds_at_zero,
         threads=free_threads(),
     )
     digests = {"theta": _digests(new_theta, theta_out)}
@@ -207,6 +211,7 @@ def _step_on_accelerator(
     eta: float,
     mu: float,
     inverse_weight: float,
+    holds_at_zero: bool,
 ) -> StepInfo:
     from atoll.accelerator import digests, vectors
 
@@ -220,6 +225,7 @@ def _step_on_accelerator(
         eta=eta,
         mu=mu,
         inverse_weight=inverse_weight,
+        holds_at_zero=holds_at_zero,
     )
     result = {"theta": digests.digests_of(theta_out)}
     if momentum_out is not None:
@@ -235,6 +241,7 @@ def feed_back(
     *,
     codec: str,
     weight: float,
+    ternary: bool = False,
 ) -> None:
     """Applies error feedback, and writes the next residual to `left`.
 
@@ -247,7 +254,7 @@ def feed_back(
     if delta.is_cuda:
         from atoll.accelerator import codecs
 
-        codecs.feed_back(codec, delta, residual, message, left, weight=weight)
+        codecs.feed_back(codec, delta, residual, message, left, weight=weight, ternary=ternary)
         return
     from atoll import _core
 
@@ -259,6 +266,7 @@ def feed_back(
         delta.numel(),
         codec=codec,
         weight=weight,
+        ternary=ternary,
         threads=free_threads(),
     )
 
