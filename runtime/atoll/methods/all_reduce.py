@@ -94,6 +94,10 @@ class AllReduce(Exchange[Mean]):
     def _has_extra(self) -> bool:
         return bool(self._adaptive) or type(self).extra_payload is not AllReduce.extra_payload
 
+    def moves_unchanged(self) -> bool:
+        has_ternary = self.shared.course.rules > 1 and self.plan == "direct" and not self._has_extra
+        return not has_ternary if self.codec == "two_bit" else "minmax" in codec_name(self.codec)
+
     def op_settings(self, planned: Settings) -> Settings:
         is_exact = codec_name(planned.get("codec", self.codec)) in self.exact_zeros
         holds = is_exact and self.shared.course.rules > 1

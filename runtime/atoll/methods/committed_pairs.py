@@ -149,6 +149,9 @@ class CommittedPairs(Exchange[Move]):
         numel, pin = shared.layout.numel, shared.device is not None and not shared.layout.on_host
         self._swap = PieceSwap(shared.session, numel, self.codec, channel=shared.channel, pin=pin)
 
+    def moves_unchanged(self) -> bool:
+        return self.codec == "int8"  # Its scales differ between partners.
+
     # --- a round ----------------------------------------------------------------------------------
 
     def take_delta(self, staged: Staged, theta: Tensor) -> Callable[[], DeltaInfo]:

@@ -82,6 +82,10 @@ class Gather(Exchange[Mean]):
         self.kinds = ("mean",) if self._shares_mean else ()
         self._contributors: Contributors | None = None  # the members whose h is in H
 
+    def moves_unchanged(self) -> bool:
+        is_allocated = self._allocation is not None  # It may choose two bits.
+        return is_allocated or self.codec == "two_bit" or "minmax" in codec_name(self.codec)
+
     def open(self, shared: SharedOuter) -> None:
         import torch
 

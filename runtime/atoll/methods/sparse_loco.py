@@ -127,6 +127,9 @@ class SparseGather(Exchange[Mean]):
         self._warned = False
         self._gathered: torch.Tensor | None = None  # kept, because new pages cost more than the op
 
+    def moves_unchanged(self) -> bool:
+        return True  # A chunk sends k numbers even if they are 0.
+
     def open(self, shared: SharedOuter) -> None:
         super().open(shared)
         shared.keep_past_steps(OWN_FORMAT)

@@ -18,6 +18,7 @@ import torch
 
 from atoll.errors import MisuseError
 from atoll.model import remote
+from atoll.model.drift import DriftCheck
 from atoll.model.edits import Edit, EditWatch, ranges_of
 from atoll.model.tensors import local_of
 
@@ -73,6 +74,12 @@ class Constraints:
         """The limits as of the last write."""
         self._is_merge: bool | None = None  # of a write that has been announced
         self._reported: set[str] = set()
+        self._drift: DriftCheck | None = None
+
+    def watch_for_drift(self) -> None:
+        """Call it if the job's exchanges may move numbers that no island changes."""
+        if self.project is None:
+            self._drift = DriftCheck(self._parameters, self._owner)
 
     def use(self, project: Callable[[], object] | None) -> None:
         """Takes the script's argument. Raises MisuseError."""
@@ -96,12 +103,16 @@ class Constraints:
         """Notes the model's masks and ranges. `is_merge` is false if the model becomes theta."""
         if self._is_merge is None:
             self.latest = self._limits()
+            if self._drift is not None:
+                self._drift.before_write()
         self._is_merge = is_merge
 
     def after_write(self) -> None:
         self.watch.forget_marks()
         is_merge, self._is_merge = self._is_merge, None
         self._apply(self._limits() if is_merge is None else self.latest, is_merge=bool(is_merge))
+        if self._drift is not None:
+            self._drift.after_write()
 
     def for_shared_weights(self) -> Callable[[], None]:
         """Call it before the model is given theta for a while, and its result after that."""

@@ -83,6 +83,7 @@ class EditWatch:
         self._copies: Counter[str] = Counter()  # of a large model's changed tensors
         self._steps, self._marks_left, self._is_late = 0, _MARKS_A_STEP, False
         self._is_copied = self._is_always = self._wants_copies = self._was_marked = False
+        self._has_stepped = False
 
     def watch(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Adds hooks to those that have none yet."""
@@ -92,7 +93,11 @@ class EditWatch:
             self._hooked.add(id(optimizer))
             stepped = {*map(id, stepped_by(optimizer))} - REMOTES.keys()
             for name, parameter in self._parameters.items():
-                if id(parameter) in stepped and local_of(parameter).numel():
+                if (
+                    id(parameter) in stepped
+                    and parameter.requires_grad
+                    and local_of(parameter).numel()
+                ):
                     self._watched[name] = parameter
             optimizer.register_step_pre_hook(self._before_step)
             hook = optimizer.register_step_post_hook(self._after_step)
@@ -110,7 +115,9 @@ class EditWatch:
         """Call it when `outer.step` ends."""
         if self._was_marked:
             self._mark(is_late=True)
-        self._steps += 1
+        if not self._has_stepped:  # The script accumulates gradients.
+            return
+        self._steps, self._has_stepped = self._steps + 1, False
         is_due = self._steps < _FIRST_STEPS or not self._steps % _PERIOD or self._wants_copies
         self._marks_left, self._wants_copies = _MARKS_A_STEP * (is_due or self._is_always), False
 
@@ -126,6 +133,7 @@ class EditWatch:
                 self._drop_ended_edits()
 
     def _after_step(self, *_: object) -> None:
+        self._has_stepped = True
         if _is_eager() and self._marks_left:
             self._marks_left -= 1
             self._mark(is_late=False)

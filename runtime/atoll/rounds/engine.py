@@ -177,6 +177,8 @@ class Rounds:
             saved.resume_from(resume_from)
         self.session.comeback.enter(self._attach)
         self.exchange.on_joined()
+        if self.exchange.moves_unchanged() and not self.session.shard:
+            self.constraints.watch_for_drift()
         self.reset_model()
         if self.session.restore_own(saved) and not saved.is_own_ahead:
             self.tally.restore(shared.round)

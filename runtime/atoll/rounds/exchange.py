@@ -84,6 +84,10 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     def bytes_per_round(self, members: int) -> float:
         """Returns the payload bytes that this island sends per round, given `members` islands."""
 
+    def moves_unchanged(self) -> bool:
+        """Returns whether its rounding may move a number that no island has ever changed."""
+        return False
+
     def op_settings(self, planned: Settings) -> Settings:
         """Returns the settings of an op, which all parts and any later replay `adjust` to."""
         return planned

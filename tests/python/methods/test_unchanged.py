@@ -233,3 +233,11 @@ def test_auto_shortens_the_momentum_of_sparse_rows(kind, beta1):
 
     table = partial(torch.nn.Embedding, 9, 4, sparse=True)
     run_job(make, rounds=2, founders=3, model=table, data=IDLE, on_step=use_a_row)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("feedback", "is_named"), [("ef21", True), ("ef", False)])
+def test_a_method_that_moves_unchanged_numbers_says_so(feedback, is_named, caplog):
+    make = partial(atoll.DiLoCo, **FEEDBACK | {"error_feedback": feedback})
+    run_job(make, rounds=2, founders=2, model=Mixed, data=IDLE, on_step=train)
+    assert ("has moved numbers of pruned" in caplog.text) == is_named
