@@ -13,7 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -101,7 +101,7 @@ class EditWatch:
                     self._watched[name] = parameter
             optimizer.register_step_pre_hook(self._before_step)
             hook = optimizer.register_step_post_hook(self._after_step)
-            optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
+            cast("Any", optimizer._optimizer_step_post_hooks).move_to_end(hook.id, last=False)
         locals_ = [*map(local_of, self._watched.values())]
         numel = sum(x.numel() for x in locals_) if all(x.is_cpu for x in locals_) else math.inf
         self._is_copied, self._is_always = numel <= _COPIED_NUMEL, numel <= _ALWAYS_NUMEL
@@ -204,7 +204,8 @@ def _is_eager() -> bool:
     """Returns false while the optimizer's step is being compiled or captured in a CUDA graph."""
     if torch.compiler.is_compiling():
         return False
-    return not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
+    has_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return not (has_cuda and torch.cuda.is_current_stream_capturing())
 
 
 def _checksum(local: torch.Tensor) -> torch.Tensor:

@@ -8,7 +8,7 @@ therefore becomes beta1^N while the optimizer steps.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -25,13 +25,15 @@ class RowMomentum:
         for one in optimizers:
             if isinstance(one, torch.optim.SparseAdam):
                 before = one.register_step_pre_hook(self._apply)
-                one._optimizer_step_pre_hooks.move_to_end(before.id, last=False)
+                cast("Any", one._optimizer_step_pre_hooks).move_to_end(before.id, last=False)
                 self._restoring[id(one)] = one.register_step_post_hook(self._restore).id
 
     def _apply(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._restore()  # A step may have raised.
         # `RateScale` changes the betas too, and must do so inside of these hooks.
-        optimizer._optimizer_step_post_hooks.move_to_end(self._restoring[id(optimizer)])
+        cast("Any", optimizer._optimizer_step_post_hooks).move_to_end(
+            self._restoring[id(optimizer)]
+        )
         for group in optimizer.param_groups:
             self._own.append((group, betas := group["betas"]))
             group["betas"] = betas[0] ** self._islands(), betas[1]

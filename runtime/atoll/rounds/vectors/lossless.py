@@ -88,7 +88,7 @@ def _patched_blocks(
     """Returns the numbers of the blocks that hold these elements, and their fp32 [blocks, 256]."""
     import torch
 
-    blocks = (indices // _BLOCK).unique()
+    blocks = torch.unique(indices // _BLOCK)
     if not len(blocks):
         return blocks, values
     whole = torch.nn.functional.pad(_decoded(wire, numel, codec), (0, -numel % _BLOCK))
