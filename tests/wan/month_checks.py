@@ -56,6 +56,7 @@ def steps_of(job: Job, began_s: float) -> dict[str, list[Step]]:
                 began_s=note["began_s"] - began_s,
                 ended_s=note["ended_s"] - began_s,
                 is_kept=(note["round"], note["peer"]) in kept,
+                overlaps=note["overlaps"],
             )
             for note in job.notes(site, "step")
         ]

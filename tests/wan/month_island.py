@@ -47,6 +47,7 @@ def main() -> None:
             began_s=began_s,
             ended_s=time.time(),
             round=outer.rounds.running + 1,  # Journals count a round when it has ended.
+            overlaps=bool(outer.rounds.pilot.changed.get("delay_steps")),
             peer=outer.rounds.session.peer_id.hex(),
         )
         outer_step(outer, loss)

@@ -27,7 +27,8 @@ class Use(enum.StrEnum):
     RETURN = "coming back after its own outage or change of address"
     COORDINATOR = "waiting while the coordinator's line is down"
     OTHERS = "waiting while another site is away or comes back"
-    EXCHANGE = "exchanges, evaluation and data, while nothing is broken"
+    CHOSEN = "exchanges that Auto chose not to overlap, as it does early in a run"
+    EXCHANGE = "overlapped exchanges that came late, evaluation and data"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +36,8 @@ class Step:
     began_s: float
     ended_s: float
     is_kept: bool
+    overlaps: bool = True
+    """Whether its round trains during the exchange."""
 
 
 Span = tuple[float, float]
@@ -64,6 +67,7 @@ def _account(
     spans: dict[Use, list[Span]] = {use: [] for use in Use}
     for step in steps[site]:
         spans[Use.TRAINING if step.is_kept else Use.DROPPED].append((step.began_s, step.ended_s))
+    spans[Use.CHOSEN] = [(a.ended_s, b.began_s) for a, b in pairwise(steps[site]) if not b.overlaps]
     for fault in faults:
         if fault.host == COORDINATOR:
             spans[Use.COORDINATOR].append((fault.at_s, fault.end_s))

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from month import Month, run
 from month_network import INSIDE_PORT, OUTSIDE_PORT, Network, why_not
 from month_plan import BEHIND_NAT, COORDINATOR, SITES, Fault, Kind, draw
 from month_time import Step, Use, account, share
@@ -34,9 +35,10 @@ def test_only_kept_steps_count_and_only_a_sites_own_outage_is_excused():
         return [Step(began_s=a, ended_s=b, is_kept=kept) for a, b, kept in spans]
 
     taken = {
-        "a": steps((0, 8, True), (8, 12, False), (34, 60, True), (70, 100, True)),
+        "a": steps((0, 8, True), (8, 12, False), (34, 60, True), (70, 90, True)),
         "b": steps((0, 10, True), (15, 60, True), (65, 80, True), (90, 99, True)),
     }
+    taken["a"].append(Step(began_s=93, ended_s=100, is_kept=True, overlaps=False))
     faults = [
         Fault(at_s=10, kind=Kind.OUTAGE, host="a", hold_s=20),
         Fault(at_s=40, kind=Kind.RATE, host="b", factor=2),
@@ -45,7 +47,8 @@ def test_only_kept_steps_count_and_only_a_sites_own_outage_is_excused():
     ]
     seconds = account(taken, faults, 100)
     assert seconds["a"] == {
-        Use.TRAINING: 64,
+        Use.TRAINING: 61,
+        Use.CHOSEN: 3,
         Use.DROPPED: 2,
         Use.DOWN: 20,
         Use.RETURN: 4,
@@ -59,7 +62,7 @@ def test_only_kept_steps_count_and_only_a_sites_own_outage_is_excused():
         Use.RESTART: 10,
         Use.EXCHANGE: 1,
     }
-    assert (share(seconds["a"]), share(seconds["b"])) == (0.8, 0.79)
+    assert (share(seconds["a"]), share(seconds["b"])) == (61 / 80, 0.79)
 
 
 SERVE = """
@@ -96,3 +99,15 @@ def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
         assert seen_as("public", "nat-a", INSIDE_PORT) == ""
         network.change_address("nat-a")
         assert seen_as("nat-a", "public", INSIDE_PORT) == "10.77.1.4"
+
+
+@needs_lab
+@pytest.mark.wan
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_two_minutes_of_the_month(tmp_path):
+    """It checks all but the speed."""
+    outcome = run(Month(seed=1, minutes=2), tmp_path)
+    assert [check for check in outcome.checks if not check.holds] == []
+    assert {fault.kind for fault in outcome.faults} == set(Kind)
+    assert outcome.trained > 0

@@ -81,7 +81,8 @@ class Health:
         self._learning = Learning()
         self._lines = Lines()
         self.figures: Figures = {}
-        """The measured links. The coordinator keeps them current."""
+        self.is_probing = False
+        """The coordinator keeps both current: the measured links, and whether it measures them."""
 
     @property
     def rise(self) -> Rise | None:
@@ -128,7 +129,7 @@ class Health:
             },
             learning=self._learning.observe(status, unix_s),
             unlinked=link_rules.track(facts.unlinked, status, unix_s),
-            lines=self._lines.observe(status, self.figures),
+            lines=self._lines.observe(status, self.figures, is_probing=self.is_probing),
             parity=self._incidents.get("parity"),
             state_lost=self._incidents.get("state_lost"),
             checkpoint=self._incidents.get("checkpoint"),

@@ -20,8 +20,9 @@ Figures = Mapping[tuple[PeerId, PeerId], LinkFigures]
 
 _ROUNDS = 3
 """Figures are medians over this many rounds, which hides one that a failure has held up."""
-_CHANGE = 2.0
-"""Links are probed again once a byte's exchange takes this many times longer, or shorter."""
+_CHANGE = 2.5
+"""Links are probed again once a byte's exchange takes this many times longer, or after a slow line
+so much shorter."""
 _LEAST_PROBED_S = 0.25
 """Shorter exchanges vary as much with the load of the machines."""
 _FIRST_DOUBT_S, _LONGEST_DOUBT_S = 120.0, 3600.0
@@ -51,9 +52,15 @@ class Lines:
         self._probed: _Round | None = None  # a usual round, when the links were last probed
         self._probed_s, self._doubt_s = -math.inf, _FIRST_DOUBT_S
         self._facts: LineFacts | None = None
+        self._has_probed = False  # during the running round
+        self._was_slow = False  # a line, since the last probes
 
-    def observe(self, status: JobStatus, figures: Figures) -> LineFacts | None:
-        """Returns None until the present members have ended some rounds together."""
+    def observe(
+        self, status: JobStatus, figures: Figures, *, is_probing: bool = False
+    ) -> LineFacts | None:
+        """Returns None until the present members have ended some rounds together. Rounds with
+        probes do not count, because those slow the exchanges."""
+        self._has_probed |= is_probing
         members = set(status.members)
         peers = [peer for peer in status.peers if peer.info.id in members]
         islands = {peer.info.id: peer.info.island for peer in peers}
@@ -62,12 +69,14 @@ class Lines:
             self._reports, self._facts = reports, None
             self._rounds.clear()
         elif all(one.round > self._reports[peer].round for peer, one in reports.items()):
-            is_timed = all(1e-9 < one.exchange_s < 1e9 for one in reports.values())
+            is_timed = not self._has_probed and all(
+                1e-9 < one.exchange_s < 1e9 for one in reports.values()
+            )
             if is_timed and len({*islands.values()}) > 1:
                 self._rounds.append(_round_between(self._reports, reports, islands))
             if is_timed and len(self._rounds) == _ROUNDS:
                 self._facts = self._summed_up(tuple(self._lines(islands, figures)))
-            self._reports = reports
+            self._reports, self._has_probed = reports, is_probing
         return self._facts
 
     def take_probe(self, now_s: float, *, has_slow_line: bool) -> bool:
@@ -78,8 +87,15 @@ class Lines:
         if (before := self._probed) is None:
             self._probed, self._probed_s = usual, now_s - _LEAST_INTERVAL_S
             return False
-        has_changed = not 1 / _CHANGE < usual.s_per_byte / before.s_per_byte < _CHANGE
-        if has_changed and max(usual.exchange_s, before.exchange_s) >= _LEAST_PROBED_S:
+        change, self._was_slow = (
+            usual.s_per_byte / before.s_per_byte,
+            self._was_slow | has_slow_line,
+        )
+        is_slower = change >= _CHANGE and usual.exchange_s >= _LEAST_PROBED_S
+        if change <= 1 / _CHANGE and not self._was_slow:
+            self._probed = usual
+            return False
+        if is_slower or change <= 1 / _CHANGE:
             if now_s < self._probed_s + _LEAST_INTERVAL_S:
                 return False
             self._doubt_s = _FIRST_DOUBT_S
@@ -87,7 +103,7 @@ class Lines:
             self._doubt_s = min(2 * self._doubt_s, _LONGEST_DOUBT_S)
         else:
             return False
-        self._probed, self._probed_s = usual, now_s
+        self._probed, self._probed_s, self._was_slow = usual, now_s, False
         return True
 
     def _summed_up(self, lines: tuple[Line, ...]) -> LineFacts:

@@ -127,3 +127,12 @@ def test_a_probe_that_other_traffic_has_misled_is_repeated_but_not_often():
 def test_rates_have_two_digits():
     rates = [line_rate(mbit * 125_000) for mbit in (0.957, 123, 999, 2540)]
     assert rates == ["0.96 Mbit/s", "120 Mbit/s", "1 Gbit/s", "2.5 Gbit/s"]
+
+
+def test_exchanges_that_probes_slow_down_or_that_get_faster_cause_no_probes():
+    job = Job(10, 10, 10)
+    job.run(30, extra_s=2.0)
+    job.run(30)
+    job.health.is_probing = True
+    job.run(30, extra_s=2.0)
+    assert job.probes == 0
