@@ -243,9 +243,13 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
     again = "" if all_restarting else "not "
     then = f" and {is_} {again}started again" if known else ""
     why = next((island.error for island in known if island.error), facts.gone[lost[0]].reason)
-    is_alive = all(island.state == "running" and island.ended_s < since_s for island in known)
-    if is_alive and all(facts.gone[name].is_cut_off for name in lost):
+    advice = f"atoll logs {JOB}{quote(lost[0])}" if known else JOIN_ADVICE
+    may_live = all(one.state in ("running", "unknown") and one.ended_s < since_s for one in known)
+    if may_live and all(facts.gone[name].is_cut_off for name in lost):
         then, why = f" and {is_} expected back", facts.gone[lost[0]].reason
+        if any(island.state == "unknown" for island in known):  # A line takes the launcher too.
+            then += " if only the line is down"
+            advice = f"{JOIN_ADVICE}  # only if its machine or its launcher has died"
     others = "the other one trains" if len(present) == 1 else "the others train"
     yield Finding(
         kind="missing",
@@ -253,7 +257,7 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
         text=f"{join_names(lost)} {is_} gone since {time_tag(since_s)}{then}: {why}; "
         f"{others} on without {it}",
         since_s=since_s,
-        advice=f"atoll logs {JOB}{quote(lost[0])}" if known else JOIN_ADVICE,
+        advice=advice,
         island=lost[0] if len(lost) == 1 else "",
     )
 
