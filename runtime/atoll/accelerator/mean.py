@@ -309,10 +309,10 @@ class AcceleratorMean:
         if not piece.contributions:
             sums.zero_()
         if waiting is not None:
-            # A quarter at a time keeps the temporaries small.
-            for total, owed in zip(sums.chunk(4), waiting.chunk(4), strict=True):
+            # An eighth at a time keeps the temporaries small.
+            for total, owed in zip(sums.chunk(8), waiting.chunk(8), strict=True):
                 is_sent = total != 0
-                total += (owed * self._weight).mul_(is_sent)
+                total += owed.where(is_sent, 0).mul_(self._weight)
                 owed.masked_fill_(is_sent, 0)
         _divide(sums, piece.total_weight)
         return sums
