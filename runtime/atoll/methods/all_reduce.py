@@ -39,8 +39,9 @@ class AllReduce(Exchange[Mean]):
     residual_type = Residual
     spares_small_tensors = False
     """Whether they travel in fp32, beside a codec that has kernels for accelerators."""
-    exact_zeros = frozenset({"fp32", "bf16", "fp16", "two_bit"})
-    """In these codecs a mean of 0 says that no island has changed the number."""
+    exact_zeros = frozenset({"two_bit"})
+    """In these codecs a mean of 0 counts as a number that no island has changed, which the outer
+    step then holds. With any other it is the paper's step."""
 
     def __init__(
         self,

@@ -121,7 +121,7 @@ METHODS = {
     "fragments": partial(atoll.Auto, **AUTO | {"fragments": 3, "delay_steps": 1}),
     "quorum": partial(atoll.Auto, **AUTO | {"quorum": 2, "delay_steps": 2}),
     "int8": partial(atoll.Auto, **AUTO | {"codec": "int8"}),
-    "diloco": partial(atoll.DiLoCo, sync_every=4),
+    "fp32": partial(atoll.Auto, **AUTO | {"codec": "fp32"}),
     "two bits": partial(atoll.DiLoCo, sync_every=4, codec="two_bit"),
     "feedback, delayed": partial(atoll.DiLoCo, **FEEDBACK, overlap="delayed"),
 }

@@ -217,7 +217,8 @@ class _CoarseFeedback(AllReduce):
 
     residual_type = _WholeResidual
     spares_small_tensors = True
-    exact_zeros = AllReduce.exact_zeros | {recipe.FINE}  # It rounds a hundredth of a mean to 0.
+    # int8 also rounds a hundredth of a mean to 0. Coarser codecs would hold too many numbers.
+    exact_zeros = frozenset({"fp32", "bf16", "fp16", "int8", "two_bit"})
 
     def __init__(self, codec: str) -> None:
         super().__init__(codec, error_feedback=codec == recipe.COARSE)
