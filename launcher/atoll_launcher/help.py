@@ -80,6 +80,7 @@ EXAMPLES = (
     "bench links --measure",
     "certs init --job run7",
     "certs issue palm",
+    "certs extend --days 365",
     "certs show certs/palm",
     "certs enroll --token-file token.txt",
     "token --enroll coord:7000 --island palm",

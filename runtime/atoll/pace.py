@@ -27,6 +27,10 @@ class Pace:
     def of_records(cls) -> Pace:
         return cls(FREE_RECORDS)
 
+    def open_up(self, count: int) -> None:
+        """Admits at least the next `count` items."""
+        self._free = max(self._free, count)
+
     def admits(self, now_s: float) -> bool:
         """Returns whether to pass on an item of this time."""
         if self._first_s is None:

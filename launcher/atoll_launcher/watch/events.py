@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 MAX_QUEUED_EVENTS = 100_000
 """At most this many unread events are kept, about 40 MB."""
 CLOSE_S = 2.0
+_AFTER_ORDER = 10
+"""So many rounds are shown one by one after an operator's order."""
 PART_BYTES = 256 << 20
 """A job of a few islands writes less in a month, so that its readers see one growing file."""
 
@@ -139,6 +141,9 @@ class Progress:
 
     def pass_on(self, event: Event) -> list[Event]:
         """Returns the events to show, now that this one has happened."""
+        if event.kind is Kind.STEERED:  # After a pause, nothing would release its last round.
+            for pace in self._paces.values():
+                pace.open_up(_AFTER_ORDER)
         if event.kind not in (Kind.ROUND, Kind.REPORT):
             return [*self.flush(), event]
         key = (event.island, event.integer("shard")) if event.kind is Kind.REPORT else ("", -1)

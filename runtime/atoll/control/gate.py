@@ -21,13 +21,15 @@ import shutil
 import socket
 import ssl
 import tempfile
+import time
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from atoll.pace import Pace
 from atoll.trust.bootstrap import ALPN_AUTHORITY, ALPN_WHY
 from atoll.trust.identity import Identity, NewestContext, load_into
 from atoll.trust.names import Holder, Role, holder_of
@@ -97,6 +99,7 @@ class Gate:
         self._on_refused = on_refused
         self._on_admitted = on_admitted
         self.refused: Counter[str] = Counter()
+        self._lines: dict[str, Pace] = defaultdict(Pace.of_lines)
         self._real_folder = tempfile.mkdtemp(prefix="atoll-gate-")
         # A socket's path has at most 107 bytes, and gRPC escapes spaces in it. The path through
         # the folder's descriptor is short and plain, whatever TMPDIR is.
@@ -295,7 +298,8 @@ class Gate:
     def _refuse(self, reason: str, message: str = "") -> None:
         self.refused[reason] += 1
         self._on_refused(reason)
-        logger.info("refused a connection: %s%s", reason, f" ({message})" if message else "")
+        if self._lines[reason].admits(time.monotonic()):  # Scanners and retries never end.
+            logger.info("refused a connection: %s%s", reason, f" ({message})" if message else "")
 
 
 class _Refused(Exception):

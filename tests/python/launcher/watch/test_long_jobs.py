@@ -41,6 +41,14 @@ def test_lines_come_by_time_and_before_other_news(capsys):
     assert max(b - a for a, b in itertools.pairwise(rounds)) == 60
 
 
+def test_the_round_in_which_a_long_job_pauses_is_shown():
+    progress = events.Progress(Pace.of_lines)
+    *earlier, last = (event for event in two_hours() if event.kind is Kind.ROUND)
+    for event in (*earlier, Event(kind=Kind.STEERED, time_s=last.time_s)):
+        progress.pass_on(event)
+    assert progress.pass_on(last) == [last]
+
+
 def test_the_events_file_keeps_each_islands_progress_and_all_other_events(tmp_path, monkeypatch):
     monkeypatch.setattr(events, "CLOSE_S", 60)
     (tmp_path / "events.000001.gz").write_text("of an earlier run")
