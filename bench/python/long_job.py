@@ -1,6 +1,6 @@
 """Measures what a long job leaves on disk, and what `atoll audit` needs to read it.
 
-    python bench/python/long_job.py --rounds 20000 200000
+    python bench/python/long_job.py --rounds 20000 100000
 
 Nothing trains. Synthetic rounds, one a second, go through the code that writes the journals, the
 decisions of `Auto`, the events file and the launcher's lines. Digests and figures are random.
@@ -84,7 +84,7 @@ def megabytes(folder: Path, pattern: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, nargs="+", default=[20_000, 200_000])
+    parser.add_argument("--rounds", type=int, nargs="+", default=[20_000, 100_000])
     parser.add_argument("--islands", type=int, default=2)
     args = parser.parse_args()
     for rounds in args.rounds:
