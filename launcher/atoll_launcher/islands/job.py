@@ -729,14 +729,18 @@ class Job:
         """Returns why the islands wait for the coordinator, if they do. When that begins to last,
         shows how to go on without it."""
         waiting, now_s = self._saves.stranded, self._loop.time()
-        if not waiting:
-            return ""
+        if not waiting:  # Islands that have ended in their wait leave the verdict as it is.
+            return next((one.stranded for one in self._saves.statuses if one.stranded), "")
         if now_s - self._stranded_s[1] > MOVE_ADVICE_S:  # another outage
             self._stranded_s = now_s, now_s
         began_s, left = self._stranded_s[0], Stored(newest=self._saves.newest)
-        if now_s - began_s >= MOVE_ADVICE_S and not self._saves.busy and self._plan.move:
+        if (
+            now_s - began_s >= MOVE_ADVICE_S
+            and not self._saves.busy
+            and (move := self._plan.move())
+        ):
             began_s = math.inf
-            moving = self._plan.move.lines(left.resume_url, max(one.islands for one in waiting))
+            moving = move.lines(left.resume_url, max(one.islands for one in waiting))
             for line in filter(None, (left.line, *moving)):
                 self._emit(Kind.NOTE, message=line)
         self._stranded_s = began_s, now_s

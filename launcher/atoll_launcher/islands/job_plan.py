@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,8 +53,8 @@ class JobPlan:
     checkpoint_folder: str = ""
     """The run's local folder of checkpoints, unless that is turned off."""
     has_checkpoint_url: bool = False
-    move: Move | None = None
-    """How to go on without the coordinator, unless it runs here."""
+    move: Callable[[], Move | None] = lambda: None
+    """Returns how to go on without the coordinator, unless it runs here. Addresses may change."""
     nodes: NodePlan | None = None
     """This machine's part of a multi-node island, which is then the only island."""
 

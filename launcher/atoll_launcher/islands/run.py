@@ -236,7 +236,7 @@ async def _run(
     left = job.stored
     shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
     is_barred = job.is_revoked and not left.standing.has_result
-    advice = [] if is_barred else left.advice(_invocation(request, access), plan.move)
+    advice = [] if is_barred else left.advice(_invocation(request, access), plan.move())
     return outcome, failure, display.shows_output, [*advice, shortfall, left.line]
 
 
@@ -439,7 +439,7 @@ def _make_plan(
         authority=settings.authority if hosts else None,
         note=shares.note,
         port_notes=(contact.relay_note,),
-        move=_move(request, access, contact.name),
+        move=lambda: _move(request, access, contact.name),
         nodes=_node_plan(settings, access, contact.islands[0]),
         first_floor=(settings.min_islands or settings.islands) if hosts else 0,
     )

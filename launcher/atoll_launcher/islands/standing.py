@@ -96,17 +96,19 @@ def standing_of(
     left = (
         next((one for one in gone if one.island in own), None) if present.isdisjoint(own) else None
     )
-    since_s = _TOGETHER_S + (0.0 if left is None else left.ago_s)
+    own_ago_s = 0.0 if left is None else left.ago_s
+    since_s = own_ago_s + _TOGETHER_S
     later = [
         one
         for one in gone
         if one.island not in own and (one.ago_s < since_s or one.reason == pb.DEPARTURE_FINISHED)
     ]
-    others = len(members) + len(later)
+    last = [one for one in later if one.ago_s < own_ago_s or one.reason == pb.DEPARTURE_STOPPED]
+    others = len(members) + len(last)
     is_complete = status.verdict.stage == Stage.FINISHED
     is_stopped = not is_complete and (is_stopped or status.verdict.stage == Stage.STOPPING)
     is_running = not (is_complete or is_stopped)
-    is_behind = others and status.round > held
+    is_behind = (members or later) and status.round > held
     has_stopped_others = any(one.reason == pb.DEPARTURE_STOPPED for one in later)
     was_gone = left is not None and left.reason not in (pb.DEPARTURE_STOPPED, pb.DEPARTURE_FINISHED)
     if is_running and not is_answered and not has_finished:

@@ -241,7 +241,8 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
         level = Level.ALARM
     is_, it = ("is", "it") if len(lost) == 1 else ("are", "them")
     again = "" if all_restarting else "not "
-    then = f" and {is_} {again}started again" if known else ""
+    is_heard = any(island.state != "unknown" for island in known)  # or its launcher is cut off too
+    then = f" and {is_} {again}started again" if is_heard else ""
     why = next((island.error for island in known if island.error), facts.gone[lost[0]].reason)
     advice = f"atoll logs {JOB}{quote(lost[0])}" if known else JOIN_ADVICE
     may_live = all(one.state in ("running", "unknown") and one.ended_s < since_s for one in known)
