@@ -460,8 +460,6 @@ class Job:
             self._feed(sv.Silent(island=event.island))
         if event.kind is Kind.VERDICT and self._observer.verdict is not None:
             self._display.show_verdict(self._observer.verdict)
-        if event.kind is Kind.TRAINING:
-            self._final_round = self._others_round = 0
         if event.kind is Kind.VIEW:
             self._supervisor.set_floor(self._plan.floor)
         if event.kind is Kind.STOPPING:
