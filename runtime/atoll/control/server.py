@@ -276,8 +276,8 @@ class CoordinatorServer:
 
     def _act(self, action: ServerAction) -> None:
         match action:
-            case Send(stream=number, message=Refused(message=text)) if text == COMPLETE and (
-                running := self._overview.health.still_running
+            case Send(stream=number, message=Refused(message=text, last_round=0)) if (
+                text == COMPLETE and (running := self._overview.health.still_running)
             ):
                 text = f"the script of {running[0]} has ended a training, and may begin another"
                 self._send(number, Refused(message=text, retry=True, training=1))

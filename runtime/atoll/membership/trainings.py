@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from atoll.membership.events import Regrouped
 from atoll.membership.messages import Departure, Refused, Register
-from atoll.membership.state import State
+from atoll.membership.state import COMPLETE, State
 from atoll.membership.state_parts import JobPhase
 
 
@@ -32,13 +32,15 @@ def follow(state: State, message: Register) -> Refused | None:
             text = f"{members[0]} has yet to finish training {job.training}"
             return Refused(message=text, retry=True, training=job.training)
         _begin(state, message.training)
+    elif job.complete and message.island in _finishers(state):  # Its script has died since.
+        return Refused(message=COMPLETE, shard_groups=state.shards, last_round=job.reached)
     return None
 
 
 def _begin(state: State, training: int) -> None:
     before, departed = state.job, state.history.departure_log.known
     state.stop_peers(f"training {before.training} is over")
-    finishers = sorted(name for name, one in departed.items() if one.reason is Departure.FINISHED)
+    finishers = _finishers(state)
     for name in finishers:
         del departed[name]
     state.job = JobPhase(
@@ -52,3 +54,8 @@ def _begin(state: State, training: int) -> None:
     )
     state.dirty = True
     state.publish("training", f"Training {training} of the script begins")
+
+
+def _finishers(state: State) -> list[str]:
+    departed = state.history.departure_log.known
+    return sorted(name for name, one in departed.items() if one.reason is Departure.FINISHED)

@@ -41,7 +41,9 @@ def open_session(training: Training, into: Session | None = None) -> Session:
                     logger.warning("training %d waits, because %s", training.number, refusal)
                     tell_s = now_s + 4 * (now_s - began_s)
                 time.sleep(min(_REGISTER_AGAIN_S, 0.05 + now_s - began_s))
-            elif refusal.training > training.number:
+            elif refusal.training > training.number or (
+                refusal.last_round and training.given.restart
+            ):
                 training = replace(training, is_over=True, last_round=refusal.last_round)
             elif refusal.shard_groups > groups and not training.given.shard_groups:
                 groups = refusal.shard_groups

@@ -1,10 +1,14 @@
 """The coordinator takes a job from one training of its script to the next."""
 
+from dataclasses import replace
+
 from bench import Bench
 
 from atoll.membership import regrouping
 from atoll.membership.messages import Departure, Endpoint, Leave, Listening, Ready, Report
 from atoll.store import encode
+from atoll.watching.facts import SupervisedIsland
+from atoll.watching.health import Health
 
 
 def finished():
@@ -51,3 +55,13 @@ def test_an_island_that_has_the_last_weights_begins_the_next_training(monkeypatc
     bench.wait(1.0, beating="aC")  # b never comes back.
     assert bench.members() == "ca"
     assert not {"state_lost", "resuming"} & {*bench.kinds()}
+
+
+def test_only_the_process_that_has_finished_keeps_a_late_island_waiting():
+    health, running = Health(), SupervisedIsland(name="b", state="running")
+    health.supervise([running])
+    for event in finished().events:
+        health.record_event(event, 1.0)
+    assert health.still_running == ["b"]
+    health.supervise([replace(running, ended_s=2.0)])
+    assert not health.still_running

@@ -1,6 +1,6 @@
 """Three trainings in one script, each on a random split with a random rate.
 
-    folds_script.py FOLDER new|same|unclosed [ISLAND...]
+    folds_script.py FOLDER new|same|unclosed|dies [ISLAND...]
 
 The first stops early, the second goes on with its model and optimizer, and the third has a new
 model. In the second, island-1 dies once, and the others go slowly until the named islands train.
@@ -59,6 +59,10 @@ for fold in range(3):
                 time.sleep(0.2)
     if sessions == "new":
         session.close()
+    if sessions == "dies" and fold == 0:
+        session.close()
+        if not is_restart:
+            os.kill(os.getpid(), signal.SIGKILL)
     note = {"island": island, "fold": fold, "first": first, "last": model.weight.tolist()}
     note |= {"noise": noise, "rows": rows[:9].tolist(), "rate": inner.param_groups[0]["lr"]}
     with (folder / "notes").open("a") as file:

@@ -92,6 +92,14 @@ def test_processes_of_an_island_pass_through_together(tmp_path):
     assert notes["island-0", 2]["last"] == notes["island-1", 2]["last"]
 
 
+def test_the_only_island_dies_between_two_trainings(tmp_path):
+    with launched.Job(
+        tmp_path / "a", "--standalone", "--islands=1", SCRIPT, tmp_path, "dies"
+    ) as job:
+        ended(job)
+    assert [len(note["noise"]) for note in notes_in(tmp_path).values()] == [0, 300, 20]
+
+
 def train(session, data, model=None):
     model = model or torch.nn.Linear(1, 1)
     outer = atoll.Auto(session, model, torch.optim.SGD(model.parameters()))
