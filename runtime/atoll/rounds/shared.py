@@ -238,11 +238,8 @@ class SharedOuter(JobState):
 
     def watch_joiners(self) -> None:
         """Notes how much the joiners have fetched. Call it after every step."""
-        session, sent = self.session, {}
-        if self._past is not None and session.has_joiners:
-            links, members = session.engine.stats().links, session.view.ids
-            sent = {one.peer: one.sent_bytes for one in links if one.up and one.peer not in members}
-        self._intake.observe(sent, time.monotonic())
+        if self._past is not None:
+            self._intake.observe(self.session.sent_to_joiners(), time.monotonic())
 
     @property
     def is_join_long(self) -> bool:

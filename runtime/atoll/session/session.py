@@ -330,6 +330,13 @@ class Session(Connection):
         """Whether new or returning islands are registered but not in the view yet."""
         return self._state is not None and bool(self._state.missing()[1])
 
+    def sent_to_joiners(self) -> dict[PeerId, int]:
+        """Returns the bytes sent so far on the link to each of them. Used by training methods."""
+        if self._state is None or not (joiners := self._state.missing()[1]):
+            return {}
+        links = self.engine.stats().links
+        return {link.peer: link.sent_bytes for link in links if link.peer in joiners}
+
     @property
     def line_bytes_per_s(self) -> float:
         """The rate of the slowest link between the members; 0 until it has been measured."""
