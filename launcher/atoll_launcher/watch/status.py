@@ -151,7 +151,9 @@ def _relayed(status: pb.StatusReply) -> list[tuple[str, str, str]]:
     names[HOST_RELAY] = HOST_RELAY_NAME
     entries = [(r.one, r.other, r.relay) for r in status.relayed]
     named = [tuple(names.get(peer, peer.hex()[:8]) for peer in entry) for entry in entries]
-    return sorted({(one, other, relay) for one, other, relay in named})
+    # The shard groups of two islands need not agree on which is the older.
+    once = {(frozenset((one, other)), relay): (one, other, relay) for one, other, relay in named}
+    return sorted(once.values())
 
 
 _REPORT_FIELDS = pb.Report.DESCRIPTOR.fields

@@ -12,6 +12,7 @@ from atoll.pb import control_pb2 as pb
 
 def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> pb.StatusReply:
     """Encodes the reply to a Status call."""
+    unlinked = {(pair.one.id, pair.other.id) for pair in status.unlinked}
     peers = []
     for peer in status.peers:
         entry = pb.PeerStatus(
@@ -37,7 +38,7 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
         min_islands=status.min_islands,
         seen_islands=list(status.islands),
         shards=status.shards,
-        relayed=map(fields.pb_relayed, status.relayed),
+        relayed=[fields.pb_relayed(r) for r in status.relayed if (r.one, r.other) not in unlinked],
         departed=[
             pb.Departed(
                 island=island,

@@ -46,6 +46,7 @@ class Detours:
         self._carried: dict[tuple[PeerId, PeerId], bytes] = {}
         self._host: Dial | None = None  # how this peer links with the coordinator's host
         self._host_redial_s: float | None = None
+        self._is_host_unreachable = False
 
     def plan(
         self,
@@ -87,16 +88,17 @@ class Detours:
             return
         if self._host is not None:
             self._act(Drop(peer=HOST_RELAY))
-        self._host, self._host_redial_s = host, None
+        self._host, self._host_redial_s, self._is_host_unreachable = host, None, False
         if host is not None:
             self._act(host)
 
     def host_up(self) -> None:
         """Handles the link with the coordinator's host coming up."""
-        self._host_redial_s = None
+        self._host_redial_s, self._is_host_unreachable = None, False
 
     def host_down(self, event: LinkDown, now_s: float) -> None:
         """Handles its loss, or a failed dial. This peer dials for as long as it needs the link."""
+        self._is_host_unreachable |= event.reason == "unreachable"
         if event.reason != "dropped":
             self._host_redial_s = now_s + HOST_REDIAL_S
 
@@ -107,8 +109,13 @@ class Detours:
             self._act(self._host)
 
     def to(self, peer: PeerId) -> tuple[PeerInfo, Detour] | None:
-        """Returns the relay and the detour to `peer`, or None if it is reached directly."""
-        return self._detours.get(peer)
+        """Returns the relay and the detour to `peer`, or None if it is reached directly.
+
+        While the coordinator's host is unreachable its pairs dial directly, in case the user opens
+        their own ports instead of the relay's.
+        """
+        route = self._detours.get(peer)
+        return None if route and route[0].id == HOST_RELAY and self._is_host_unreachable else route
 
 
 def _dial_of(address: RelayAddress, coordinator: str) -> Dial:

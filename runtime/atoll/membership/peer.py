@@ -255,8 +255,10 @@ class PeerMachine:
             case LinkUp(peer=peer) if peer == HOST_RELAY:
                 self._detours.host_up()
                 self._links.redial_through(peer)
+                self._sync_peers()
             case LinkDown(peer=peer) if peer == HOST_RELAY:
                 self._detours.host_down(event, self._now_s)
+                self._sync_peers()
             case LinkUp(peer=peer):
                 self._is_divided |= peer in self.island_peers and peer in self.linked
                 self._links.up(peer)

@@ -174,7 +174,7 @@ class Relays:
         self.broken_paths: dict[frozenset[str], float] = {}
         # The hosts that such a pair advertised, if it could never link directly.
         self.undialled: dict[frozenset[str], frozenset[str]] = {}
-        self.infos: dict[tuple[PeerId, PeerId], tuple[PeerInfo, PeerInfo]] = {}  # of relayed pairs
+        self.infos: dict[tuple[PeerId, PeerId], tuple[PeerInfo, PeerInfo]] = {}  # once relayed
         self.inside: set[tuple[PeerId, PeerId]] = set()  # of one island, with a failed dial
         self.address: RelayAddress | None = None  # of the relay on the coordinator's host
         # When the coordinator last heard neither peer of a pair that its host relays.

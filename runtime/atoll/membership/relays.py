@@ -54,7 +54,8 @@ def advance_relays(state: State) -> None:
         state.directory.changed = True
     for pair, relay in list(relays.by_pair.items()):
         one, other = (state.peers[peer] for peer in pair)
-        relays.infos[pair] = (one.info, other.info)  # A snapshot has only the ids.
+        if are_linked(one, other):
+            relays.infos[pair] = (one.info, other.info)
         if relay == HOST_RELAY and state.options.host_relays:
             if is_out_of_contact(state, one) and is_out_of_contact(state, other):
                 relays.unheard_s[pair] = state.now_s
@@ -178,7 +179,6 @@ def _assign(state: State, pair: Pair, relay: PeerId) -> None:
     state.relays.named_s[pair] = state.now_s
     state.relays.orphans.discard(pair)
     older, younger = (state.peers[peer].info for peer in pair)
-    state.relays.infos[pair] = (older, younger)
     via = HOST_RELAY_NAME if relay == HOST_RELAY else state.peers[relay].info.island
     state.directory.changed = state.dirty = True
     text = f"{younger.island} reaches {older.island} through {via}"

@@ -154,6 +154,7 @@ def test_members_that_cannot_link_through_the_host_do_not_wait_for_ever():
 @pytest.mark.parametrize(("host", "is_relayed"), [("h", True), ("opened.example", False)])
 def test_a_returning_island_gets_its_relay_at_once_unless_it_has_a_new_address(host, is_relayed):
     bench = behind_nat()
+    link(bench, "a", "b")
     bench.send("b", Leave(reason=Departure.FINISHED))
     bench.register("b2", island="b")
     bench.send("b2", Listening(endpoints=(Endpoint(host=host, port=2),)))
@@ -243,6 +244,13 @@ def test_a_peer_keeps_a_link_with_the_host_for_as_long_as_it_is_relayed():
     listed = Peers(peers=INFOS, relayed=(replace(THROUGH_HOST, address=moved),))
     assert peer.receive(listed) == [Drop(peer=HOST_RELAY), *dials_of(moved, "standby")]
     assert Drop(peer=HOST_RELAY) in peer.receive(Peers(peers=INFOS[1:]))
+
+
+def test_a_pair_dials_directly_while_the_host_is_unreachable():
+    peer = relayed_peer()
+    direct = Dial(peer=A, island="a", endpoints=HERE)
+    assert peer.feed(LinkDown(peer=HOST_RELAY, reason="unreachable")) == [direct]
+    assert peer.feed(LinkUp(peer=HOST_RELAY)) == dials_of(ADDRESS, "2001:db8::1")[1:]
 
 
 def test_a_pair_that_has_given_up_dials_again_when_the_host_is_back():
