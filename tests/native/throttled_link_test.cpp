@@ -136,7 +136,9 @@ TEST_P(ThrottledLink, IsProbedAsNoFasterThanItsLimit) {
 }
 
 TEST(ThrottledRelay, ForwardsNoFasterThanItsLimit) {
-  Island a(1), b(2), relay(3);
+  EngineOptions choosing = options_of(1);
+  choosing.connections = 0;  // max_connections bounds only the engine's own choice
+  Island a(choosing), b(2), relay(3);
   a.connect_to(relay);
   b.connect_to(relay);
   b.engine->expect(a.id);
