@@ -22,6 +22,7 @@ def arguments() -> argparse.Namespace:
     add("--held-out", type=Path, help="file to evaluate on (5 %% of --data, at most 200 samples)")
     add("--site", type=atoll.Private, help="name of this site, if its --data is its own")
     add("--full", action="store_true", help="train all weights, not a LoRA adapter")
+    add("--encoding", help="of the files, such as cp1252 (UTF-8, or what a byte-order mark says)")
     add("--rank", type=int, default=16, help="rank of the adapter (16)")
     add("--epochs", type=float, default=1, help="passes of the whole job over the data (1)")
     add("--batch-size", type=int, default=8, help="samples in a step of a process (8)")
@@ -37,7 +38,7 @@ def main(args: argparse.Namespace) -> hf.Trainer:
     has_bf16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported()
     try:
         tokenizer = hf.AutoTokenizer.from_pretrained(args.model)
-        train = rows.read(args.data, tokenizer, args.length)
+        train = rows.read(args.data, tokenizer, args.length, args.encoding)
         dtype = torch.bfloat16 if has_bf16 and not args.full else torch.float32
         model = hf.AutoModelForCausalLM.from_pretrained(args.model, dtype=dtype)
     except (OSError, ValueError) as error:
@@ -47,7 +48,7 @@ def main(args: argparse.Namespace) -> hf.Trainer:
         "right",
     )
     if args.held_out:
-        held_out = rows.read(args.held_out, tokenizer, args.length)
+        held_out = rows.read(args.held_out, tokenizer, args.length, args.encoding)
     else:
         random.Random(0).shuffle(train)
         held_out = [train.pop() for _ in range(min(200, len(train) // 20 or 1))]

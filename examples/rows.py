@@ -10,7 +10,7 @@ from typing import Any
 
 from jinja2 import TemplateError
 
-from atoll.text_files import decode_text
+from atoll.text_files import decode_exactly
 
 Sample = dict[str, list[int]]
 Messages = list[dict[str, str]]
@@ -24,17 +24,17 @@ NOT_TEXT = (".csv", ".tsv", ".xlsx", ".parquet", ".arrow", ".gz", ".zst", ".zip"
 NEXT_ROW = re.compile(r"[^\s,\ufeff\x1a]")
 
 
-def read(path: Path, tokenizer: Any, length: int) -> list[Sample]:
-    """Return the samples of a JSON Lines or text file, each of at most `length` tokens."""
+def read(path: Path, tokenizer: Any, length: int, encoding: str | None = None) -> list[Sample]:
+    """Return the samples of a JSON Lines or text file, each of at most `length` tokens. The file
+    is Unicode unless an `encoding` is given."""
     if path.suffix.lower() in NOT_TEXT:
         raise SystemExit(f"{path}: save the examples as JSON Lines or as plain text")
     try:
-        text = decode_text(path.expanduser().read_bytes())
+        text = decode_exactly(path.expanduser().read_bytes(), encoding)
     except OSError as error:
         raise SystemExit(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError as error:
-        line = error.object[: error.start].count(b"\n") + 1
-        raise SystemExit(f"{path}, line {line}: this is not text; save it as UTF-8") from None
+    except ValueError as error:
+        raise SystemExit(f"{path}, {error}") from None
     is_json = "json" in path.suffix.lower() or re.match(r'[\s\[]*\{\s*"', text)
     samples, cut = [], []
     for line, row in _rows(path, text) if is_json else [(1, text.strip())] * bool(text.strip()):

@@ -137,6 +137,8 @@ PAGES = {
             "atoll.data.journal.read",
             "atoll.data.journal.audit",
             "atoll.text_files.decode_text",
+            "atoll.text_files.decode_exactly",
+            "atoll.text_files.check_utf8",
         ),
         "[checkpoints.md](../checkpoints.md), [data.md](../data.md#what-is-checked)",
     ),

@@ -519,6 +519,11 @@ class SessionSettings:
     new_data: bool = setting(
         False, "A resumed job may replace its data by other data, which counts as unread."
     )
+    own_inner: bool = setting(
+        False,
+        "This site trains with its script's optimizer, learning rate and schedule, also where "
+        "they differ from the job's.",
+    )
     outlier_ratio: float = setting(
         6.0,
         "This island's Delta is left out if it is this many times as large as the others', and "

@@ -4,6 +4,7 @@
     ├── MisuseError (ValueError)        a mistake of the caller; retrying never helps
     │   ├── ConfigError                 an unknown setting or an invalid value
     │   ├── TensorError                 an unsupported dtype or layout
+    │   ├── LoopError                   the training loop lacks one of its calls
     │   └── MismatchError               members disagree about an op (kind, size, dtype, ...)
     └── RuntimeFault (RuntimeError)     a failure of a peer, a network or a machine
         ├── CannotJoin                  coordinator unreachable, job or version mismatch
@@ -45,6 +46,10 @@ class ConfigError(MisuseError):
 
 class TensorError(MisuseError):
     """A tensor has an unsupported dtype or layout."""
+
+
+class LoopError(MisuseError):
+    """The training loop lacks one of its calls, so it would not learn. It is not restarted."""
 
 
 class MismatchError(MisuseError):

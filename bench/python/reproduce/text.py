@@ -34,7 +34,10 @@ def prepare(sources: Sequence[Path], scale: Scale, folder: Path) -> Path:
         from transformers import AutoTokenizer
 
         # GPT-2 spends a token on each space of an indent, which would be most of what it learns.
-        words = " ".join(text.decode(errors="ignore").split())
+        decoded = text.decode(errors="ignore")
+        if dropped := len(text) - len(decoded.encode()):
+            print(f"{dropped:,} bytes are not UTF-8, and are left out", flush=True)
+        words = " ".join(decoded.split())
         parts = [AutoTokenizer.from_pretrained(scale.pretrained).encode(words, verbose=False)]
     else:
         merges = tokens.learn_merges(text[:CHUNK_BYTES], scale.vocabulary)

@@ -254,7 +254,7 @@ class Job:
         verdict = self._observer.verdict
         # If the islands have only left, the job goes on elsewhere or later, and may yet roll back.
         if verdict and any(one.state is IslandState.FINISHED for one in islands.values()):
-            outcome = fail_if_diverged(outcome, verdict.ruin, self.stored.newest)
+            outcome, self.stored = fail_if_diverged(outcome, verdict.ruin, self.stored)
         self._exits |= {
             name: ended for name, ended in self._misfits.items() if islands[name].is_misfit
         }

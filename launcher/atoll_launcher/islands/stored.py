@@ -16,6 +16,7 @@ from pathlib import Path
 
 from atoll.checkpoint.folders import training_folder
 from atoll.checkpoint.status import SaveStatus
+from atoll.errors import AtollError
 from atoll_launcher import exit_codes
 from atoll_launcher.islands.continuing import Invocation, Move
 from atoll_launcher.islands.standing import Fate, Standing
@@ -23,6 +24,7 @@ from atoll_launcher.islands.supervisor_events import Finish
 
 DIVERGED = "the run has DIVERGED."
 
+_ROUND = re.compile(r"\bround (\d+)")
 _REFUSAL = re.compile(
     r"\b(MismatchError|ConfigError)\b|this job has \d+ shard groups|this coordinator (speaks|runs)"
 )
@@ -64,6 +66,7 @@ class Stored:
         standing: Whether the job has gone on beyond that round.
         islands: How many islands these reached last, themselves included.
         own_islands: How many the launcher has.
+        good_round: The last good checkpoint of a run that has diverged, or 0 if it has none.
     """
 
     newest: SaveStatus = field(default_factory=SaveStatus)
@@ -73,6 +76,7 @@ class Stored:
     standing: Standing = field(default_factory=Standing)
     islands: int = 0
     own_islands: int = 0
+    good_round: int | None = None
 
     @property
     def shortfall(self) -> str:
@@ -115,7 +119,7 @@ class Stored:
         url, standing = self.resume_url, self.standing
         is_unknown = standing.fate is Fate.UNKNOWN
         lines = earlier + (move.lines(url, self.islands) if is_unknown and move else [])
-        if not self.newest.stored_round:
+        if not self.newest.stored_round or self.good_round == 0:
             return lines
         variables = {"ATOLL_CHECKPOINT_URL": url}
         if self._has_fallen_back:  # A script that names its location ignores the URL.
@@ -124,6 +128,8 @@ class Stored:
             export = export_command(self.newest.url)
             if self.newest.is_elastic:
                 export = f"atoll.load_layers({self.newest.url!r}, layers) in Python"
+            elif self.good_round:
+                export += f" --round {self.good_round}"
             return [*lines, f"to export: {export}", f"to resume: {invocation.again(variables)}"]
         if is_unknown or standing.fate is Fate.GOES_ON:
             return [*lines, f"to rejoin while the job runs: {invocation.again(variables)}"]
@@ -181,18 +187,39 @@ def fail_if_unfinished(outcome: Finish, standing: Standing, *, has_stopped_other
     return outcome
 
 
-def fail_if_diverged(outcome: Finish, ruin: str, newest: SaveStatus) -> Finish:
+def fail_if_diverged(outcome: Finish, ruin: str, stored: Stored) -> tuple[Finish, Stored]:
     """Turns a success into a failure that names the way back, if the verdict has found a `ruin`."""
     if not ruin or outcome.code not in (exit_codes.OK, exit_codes.NOT_STORED):
-        return outcome
-    back = "No checkpoint is stored here; start again with a lower learning rate"
-    if newest.stored_round:
+        return outcome, stored
+    url, began = stored.newest.url, _ROUND.search(ruin)
+    good = (
+        _last_good_round(stored.newest, int(began[1]) if began else None)
+        if stored.newest.stored_round
+        else 0
+    )
+    back = "No good checkpoint is stored here; start again with a lower learning rate"
+    if good:
         back = (
-            "Lower the learning rate, or add --skip-data if a batch was bad, and resume after: "
-            f"atoll rollback {shlex.quote(newest.url)}"
+            f"The last good checkpoint is of {stored.newest.unit} {good}. Lower the learning rate, "
+            "or add --skip-data if a batch was bad, and resume after: "
+            f"atoll rollback {shlex.quote(url)} --to {good}"
         )
     message = f"{outcome.message}; {DIVERGED} {ruin}. {back}"
-    return Finish(code=exit_codes.DIVERGED, message=message)
+    return Finish(code=exit_codes.DIVERGED, message=message), replace(stored, good_round=good)
+
+
+def _last_good_round(newest: SaveStatus, began: int | None) -> int:
+    """Returns the newest healthy checkpoint before the round in which a ruin `began`, or 0."""
+    from atoll.checkpoint import catalog, history
+
+    try:
+        listed = [
+            one for one in reversed(catalog.survey(newest.url)) if one.is_sound or newest.is_split
+        ]
+        values = {one.key[0]: one.manifest.values for one in listed if one.manifest}
+        return history.target(history.stored_rounds(values), None, False, began)
+    except (OSError, AtollError):
+        return 0
 
 
 def show(lines: Sequence[str]) -> None:

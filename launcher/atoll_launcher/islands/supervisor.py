@@ -50,6 +50,7 @@ from atoll_launcher.islands.supervisor_events import (
 BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
 # The back-off is reset once an island has run for this long.
+_LOOP_ERROR = "atoll.errors.LoopError: "
 HEALTHY_AFTER_S = 60.0
 # Restarts are counted over ten minutes: an island that dies once an hour, as spot machines do, may
 # run for weeks, and one that dies at every start is given up within a minute.
@@ -397,6 +398,8 @@ class Supervisor:
             island.failed_at_s[event.site] = now
         if self._job_complete:
             return "the job is complete"
+        if _LOOP_ERROR in event.error:
+            return "its loop lacks a call, which no restart mends"
         if self._max_restarts == 0:
             return "restarts are off"
         if now - before_s < RESTART_WINDOW_S:

@@ -71,7 +71,7 @@ def localize_verdict(
     ruins = (
         one.text
         for one in verdict.findings
-        if one.kind in ("spike", "rising") and one.level == "alarm"
+        if one.kind in ("ruined", "spike", "rising") and one.level == "alarm"
     )
     return LocalVerdict(
         head=head,

@@ -16,6 +16,7 @@ from atoll.errors import MisuseError
 from atoll.watching.loss_curve import LossPoint, rise_of
 
 LOSS, LOSSES, RISE = "loss", "losses", "rising_since"
+LEARNING = "learning"
 LAG_ROUNDS = 2
 """A bad outer step shows in the next round's loss, or one later if exchanges overlap."""
 _MAX_ROUNDS = 40
@@ -93,14 +94,19 @@ def target(stored: StoredRounds, to: int | None, skips: bool, rise: int | None =
     return to
 
 
-def values_of(points: Sequence[LossPoint]) -> dict[str, Any]:
-    """Returns the manifest's values for these losses, oldest first."""
-    if not points:
-        return {}
+def values_of(
+    points: Sequence[LossPoint], learning: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Returns the manifest's values for these losses, oldest first, and for `Outlook.saved`."""
+    learning = learning or {}
+    since = [learning["ruin"][0]] if "ruin" in learning else []
+    if not (points := [one for one in points if one.round >= learning.get("loss_from", 0)]):
+        return {RISE: since[0]} if since else {}
     values = {LOSS: points[-1].loss, LOSSES: " ".join(f"{p.round}:{p.loss:.5g}" for p in points)}
-    rise = rise_of(points)
-    is_rising = rise is not None and (rise.is_ruin or not rise.has_settled)
-    return values | ({RISE: rise.began.round} if rise and is_rising else {})
+    rise = rise_of(points, learning.get("may_rise", 0))
+    if rise is not None and (rise.is_ruin or not (rise.has_settled or rise.is_excused)):
+        since.append(rise.began.round)
+    return values | ({RISE: min(since)} if since else {})
 
 
 def points_in(values: Mapping[str, Any]) -> list[LossPoint]:

@@ -73,7 +73,8 @@ class Committed:
 
     def request(self, store: PartWriter, snapshot: Snapshot) -> WriteRequest:
         if store.counts_in_metrics:  # the shared part
-            snapshot = replace(snapshot, values=snapshot.values | history.values_of(self.losses))
+            judged = history.values_of(self.losses, snapshot.values.get(history.LEARNING))
+            snapshot = replace(snapshot, values=snapshot.values | judged)
         return WriteRequest(store=store, snapshot=snapshot, epoch=self.epoch, line=self.line)
 
 

@@ -223,6 +223,13 @@ def report(value: Any) -> m.Report:
         exchange_s=value.exchange_s,
         chosen_steps=value.chosen_steps,
         regrouping=text(value.regrouping, MAX_TEXT, "a reason"),
+        part_done=value.part_done if 0 <= value.part_done <= 1 else 0.0,
+        first_batches=text(value.first_batches, MAX_NAME, "a digest"),
+        ruin=text(value.ruin, MAX_TEXT, "a finding").replace("{", " "),
+        ruined_since=value.ruined_since,
+        ruined_above=value.ruined_above,
+        may_rise=value.may_rise,
+        loss_from=value.loss_from,
     )
 
 

@@ -254,6 +254,20 @@ class Persist:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RoundNotes:
+    """Sums up the members' reports on a round, for the verdict. See `Report` for the fields."""
+
+    part_done: float = 0.0
+    ruin: str = ""
+    ruined_since: int = 0
+    ruined_above: float = 0.0
+    may_rise: int = 0
+    loss_from: int = 0
+    same_batches: tuple[str, ...] = ()
+    """Islands that have begun with the same batches."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobEvent:
     """An entry of the job's event log, for operators.
 
@@ -271,6 +285,8 @@ class JobEvent:
     round: int = 0
     loss: float = float("nan")
     departure: Departure | None = None
+    notes: RoundNotes | None = None
+    """They stay in the coordinator."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

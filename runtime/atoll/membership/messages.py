@@ -275,6 +275,13 @@ class Report:
     regrouping: str = ""  # whether it can restart with more shard groups, or else why not
     exchange_s: float = 0.0  # how long the last round's exchange took, overlapped or not
     chosen_steps: int = 0  # the steps of a round, if they are fitted to that time
+    part_done: float = 0.0  # of the run; 0 if unknown
+    first_batches: str = ""  # a digest, if the script has a loader of its own
+    ruin: str = ""  # this and the following are the findings of `watching.outlook`
+    ruined_since: int = 0
+    ruined_above: float = 0.0
+    may_rise: int = 0
+    loss_from: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
+from atoll.membership.events import RoundNotes
 from atoll.membership.messages import NOTICES, PeerId, PeerInfo, Report
 from atoll.membership.records import Peer
 from atoll.membership.state import State
@@ -73,7 +75,8 @@ class Reports:
         self.loss = sum(losses) / len(losses) if losses else float("nan")
         contributors = len({i.island for i, r in self._rounds[round].values() if r.contributed})
         text = f"round {round}: loss {self.loss:.4f}, {contributors} contributed"
-        state.publish("round", text, round=round, loss=self.loss)
+        notes = _notes_of(list(self._rounds[round].values()))
+        state.publish("round", text, round=round, loss=self.loss, notes=notes)
 
     def _compare_digests(self, state: State, round: int) -> None:
         """Members of a shard group with the same committed round must hold the same parameters."""
@@ -93,3 +96,23 @@ class Reports:
                 for digest, islands in sorted(groups.items())
             )
             state.publish("parity", f"parameters differ after round {round}: {sides}", round=round)
+
+
+def _notes_of(entries: Sequence[tuple[PeerInfo, Report]]) -> RoundNotes:
+    reports = [report for _, report in entries]
+    ruined = min((r for r in reports if r.ruin), key=lambda r: r.ruined_since, default=Report())
+    by_batches: dict[str, set[str]] = {}
+    for info, report in entries:
+        if report.first_batches:
+            by_batches.setdefault(report.first_batches, set()).add(info.island)
+    # One island that has seen the task change is enough. A joiner has not.
+    may_rise = [report.may_rise for report in reports if report.contributed] or [0]
+    return RoundNotes(
+        part_done=max(report.part_done for report in reports),
+        ruin=ruined.ruin,
+        ruined_since=ruined.ruined_since,
+        ruined_above=ruined.ruined_above,
+        may_rise=max(may_rise) if max(may_rise) > 1 else min(may_rise),
+        loss_from=max(report.loss_from for report in reports),
+        same_batches=tuple(sorted({x for one in by_batches.values() if len(one) > 1 for x in one})),
+    )

@@ -12,6 +12,7 @@ from atoll.membership.events import (
     IslandDeparture,
     JobEvent,
     Publish,
+    RoundNotes,
     Send,
     Snapshot,
 )
@@ -226,6 +227,7 @@ class State:
         round: int = 0,
         loss: float = float("nan"),
         departure: Departure | None = None,
+        notes: RoundNotes | None = None,
     ) -> None:
         """Appends an event to the job's log and publishes it."""
         event = JobEvent(
@@ -239,6 +241,7 @@ class State:
             round=round,
             loss=loss,
             departure=departure,
+            notes=notes,
         )
         self.history.next_event += 1
         self.history.events.append(event)

@@ -66,9 +66,13 @@ def averages_squares(inner: torch.optim.Optimizer) -> bool:
     return is_normalized(inner) and "Lion" not in _innermost_name(inner)
 
 
+def kinds_of(inner: torch.optim.Optimizer) -> list[str]:
+    """Returns the class names of the optimizers inside all wrappers and containers."""
+    return [name_of(getattr(unwrapped(part), "optim", part)) for part in parts_of(inner)]
+
+
 def _innermost_name(inner: torch.optim.Optimizer) -> str:
-    first = parts_of(inner)[0]
-    return name_of(getattr(unwrapped(first), "optim", first))
+    return kinds_of(inner)[0]
 
 
 def require_whole_state(inner: torch.optim.Optimizer, owner: str) -> None:

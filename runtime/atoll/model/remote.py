@@ -52,6 +52,11 @@ def edit_optimizer(inner: torch.optim.Optimizer) -> None:
         remote.edit_optimizer()
 
 
+def is_remote(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether other processes take the optimizer's steps, during its closure."""
+    return bool(REMOTES and _by_remote(stepped_by(inner)))
+
+
 def copy_s() -> float:
     """Returns how long this process's training has waited for copies of parameters so far."""
     return sum(remote.copy_s for remote in set(REMOTES.values()))

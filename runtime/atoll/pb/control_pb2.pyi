@@ -250,7 +250,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[_Union[Departure, str]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "regrouping", "agreement", "stored", "exchange_s", "chosen_steps")
+    __slots__ = ("round", "loss", "tokens", "tokens_per_s", "sync_s", "sent_bytes", "received_bytes", "digest", "phase", "validation_loss", "contributed", "metrics_port", "epoch", "notice_number", "notice_kind", "notice", "round_s", "rounds_due", "refused", "delta_norm", "regrouping", "agreement", "stored", "exchange_s", "chosen_steps", "part_done", "first_batches", "ruin", "ruined_since", "ruined_above", "may_rise", "loss_from")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +276,13 @@ class Report(_message.Message):
     STORED_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_S_FIELD_NUMBER: _ClassVar[int]
     CHOSEN_STEPS_FIELD_NUMBER: _ClassVar[int]
+    PART_DONE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    RUIN_FIELD_NUMBER: _ClassVar[int]
+    RUINED_SINCE_FIELD_NUMBER: _ClassVar[int]
+    RUINED_ABOVE_FIELD_NUMBER: _ClassVar[int]
+    MAY_RISE_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FROM_FIELD_NUMBER: _ClassVar[int]
     round: int
     loss: float
     tokens: int
@@ -301,7 +308,14 @@ class Report(_message.Message):
     stored: str
     exchange_s: float
     chosen_steps: int
-    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., regrouping: _Optional[str] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ..., exchange_s: _Optional[float] = ..., chosen_steps: _Optional[int] = ...) -> None: ...
+    part_done: float
+    first_batches: str
+    ruin: str
+    ruined_since: int
+    ruined_above: float
+    may_rise: int
+    loss_from: int
+    def __init__(self, round: _Optional[int] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., tokens_per_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., received_bytes: _Optional[int] = ..., digest: _Optional[str] = ..., phase: _Optional[str] = ..., validation_loss: _Optional[float] = ..., contributed: bool = ..., metrics_port: _Optional[int] = ..., epoch: _Optional[int] = ..., notice_number: _Optional[int] = ..., notice_kind: _Optional[str] = ..., notice: _Optional[str] = ..., round_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., refused: _Optional[int] = ..., delta_norm: _Optional[float] = ..., regrouping: _Optional[str] = ..., agreement: _Optional[float] = ..., stored: _Optional[str] = ..., exchange_s: _Optional[float] = ..., chosen_steps: _Optional[int] = ..., part_done: _Optional[float] = ..., first_batches: _Optional[str] = ..., ruin: _Optional[str] = ..., ruined_since: _Optional[int] = ..., ruined_above: _Optional[float] = ..., may_rise: _Optional[int] = ..., loss_from: _Optional[int] = ...) -> None: ...
 
 class LinkFigures(_message.Message):
     __slots__ = ("peer_id", "rate_bytes_per_s", "rtt_s")

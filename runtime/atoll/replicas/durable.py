@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from atoll.checkpoint.history import LEARNING
 from atoll.checkpoint.island_checkpoints import Held
 from atoll.checkpoint.other_layout import StoredPart, by_name, fill
 from atoll.checkpoint.pieces import pieces_of
@@ -112,6 +113,7 @@ class DurableReplicas(SavedState):
                 f"{where} has a different optimizer ({error!r}); start with that one"
             ) from None
         self.shared.load_position(oldest | values)
+        self.shared.learning = values.get(LEARNING, self.shared.learning)
 
     def hold(self) -> Held:
         """Lets any thread copy the state until the next update."""
@@ -135,6 +137,7 @@ class DurableReplicas(SavedState):
                 "tensors": [entry for entry in state.values["tensors"] if entry[0] in tensors],
                 "identity": self._identity,
                 **self._description.values(),
+                **({LEARNING: self.shared.learning} if self.shared.learning else {}),
             },
             groups=_split_by_group(unpacked(packed.json, copy)) | self._description.groups(),
             lease=lease,

@@ -27,6 +27,8 @@ from atoll.replicas.state_server import StateServer
 from atoll.rounds.course.helm import Helm
 from atoll.rounds.island.vote import Topic
 from atoll.rounds.keeping.unkept_schedule import UnkeptSchedule
+from atoll.rounds.oversight.outcome import Outcome
+from atoll.rounds.oversight.weights import WeightSample
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -127,6 +129,8 @@ class FaultTolerantOptimizer:
         self._reducer.begin_training(inner, lambda: bool(self._tracker.missing))
         self._last_hyperparameters = self._hyperparameters()
         self._last_epoch = getattr(scheduler, "last_epoch", None)
+        weights = WeightSample(parameters_of(ddp.module))
+        self._steps.outcome = self._outcome = Outcome(self._job, weights)
         self._unkept = UnkeptSchedule(inner, {"scheduler": scheduler}, _PASS_THE_SCHEDULER)
         self._steps.begin()
         self._begin_step()
@@ -162,6 +166,7 @@ class FaultTolerantOptimizer:
         try:
             if is_complete := self._ddp.complete():
                 self._steps.tally.step(loss)
+                self._outcome.after_step(loss)
                 self._step_inner()
         finally:
             self._steps.begin()

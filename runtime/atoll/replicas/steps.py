@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from atoll.membership.steering import Order
     from atoll.replicas.exchange import Totals
     from atoll.replicas.reducer import Reducer
+    from atoll.rounds.oversight.outcome import Outcome
 
 _REPORT_INTERVAL_S = 1.0
 """Steps may be short, so progress is reported to the coordinator at most this often."""
@@ -64,6 +65,7 @@ class Steps:
         """Shows the ledger to the replicas that compare their data with this one's."""
         self.is_opening = False
         """Whether the script has opened its data in the running step."""
+        self.outcome: Outcome | None = None
         self._assigned: ledgers.Ledger | None = None
         self._reported = 0.0, 0, 0  # time, steps, tokens
         reducer.report, self.release = self._memo, reducer.release
@@ -145,10 +147,13 @@ class Steps:
             return
         self._reported, loss = (now_s, self.tally.steps, tokens), float(self.tally.take_loss())
         rate = (tokens - before) / max(1e-9, now_s - max(then_s, session.progress.began_s))
+        if self.outcome is not None:  # It dates these steps by the first.
+            self.outcome.round_over(self.round + 1 - (self.tally.steps - steps), loss)
         # The script may report its own figures instead.
         known = {} if math.isnan(loss) else {"loss": loss, "contributed": True}
         known |= {"tokens": tokens, "tokens_per_s": rate} if tokens else {}
-        known |= {"rounds_due": self.rounds_due} if self.rounds_due else {}
+        if self.rounds_due:
+            known |= {"rounds_due": self.rounds_due, "part_done": self.pilot.progress.fraction}
         session.report(phase="training", round=self.round, sync_s=self._reducer.waited_s, **known)
 
     def _memo(self) -> tuple[bytes, bool]:
@@ -241,6 +246,8 @@ class Steps:
 
     def drew(self, samples: int, tokens: int) -> None:
         self.tally.drew(samples, tokens)
+        if self.outcome is not None:
+            self.outcome.drew(samples, tokens)
 
     def has_reached_limit(self) -> bool:
         return not self.pilot.steps_left()

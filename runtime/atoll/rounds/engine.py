@@ -18,6 +18,7 @@ import math
 import time
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
@@ -28,6 +29,7 @@ from atoll.model.optimizers import others_in, parts_of, stepped_by
 from atoll.model.tensors import parameters_of
 from atoll.rounds import roll_call
 from atoll.rounds.course.helm import Helm
+from atoll.rounds.course.job_rate import JobRate
 from atoll.rounds.course.pilot import Pilot
 from atoll.rounds.course.row_momentum import RowMomentum
 from atoll.rounds.exchange import Exchanged, PendingOp, Staged
@@ -35,6 +37,7 @@ from atoll.rounds.exchange_thread import Background, Inline
 from atoll.rounds.keeping.following import FollowingSchedules
 from atoll.rounds.keeping.inner_settings import InnerSettings
 from atoll.rounds.options import check_options
+from atoll.rounds.oversight.loop import Oversight
 from atoll.rounds.parity import Guard
 from atoll.rounds.projected import ProjectedTheta
 from atoll.rounds.resuming import changed_on_resume
@@ -153,12 +156,12 @@ class Rounds:
         self._finished_at = 0  # this process's steps at the last `finish`
         self._answer: Answer | None = None
         self._is_released = False
+        self.oversight: Oversight | None = None
         schedule.open(self)
 
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
         """Enters the view, loads the job's state into the model, and begins the first round."""
         shared, saved = self.shared, self.saved
-        self._following = FollowingSchedules(keep if self.session.sibling.is_first else {})
         masters = self.copies.masters.outside if self.session.sibling.is_first else {}
         exchanged = {*map(id, self.model.parameters())}
         kept = others_in(keep, self.inner)
@@ -169,8 +172,11 @@ class Rounds:
             self._optimizers = [part for one in (self.inner, *others) for part in parts_of(one)]
             self._watch_edits()
             RowMomentum(self._optimizers, self._islands_for_rows)
+        own_keep = keep if self.session.sibling.is_first else {}
+        self.following = FollowingSchedules(own_keep, self._optimizers, self.pilot)
+        self._rates = self.session.sibling.once(self._job_rate)
         saved.register_own_state(keep, self.inner, self.own_tensors, masters)
-        made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
+        self._made = made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
         shared.inner_settings = made.described
         saved.first_settings = shared.course.plan_of(0).changed
         if resume_from is not None:
@@ -195,6 +201,8 @@ class Rounds:
         )
         self._begin_first_round()
         shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
+        if self.session.sibling.is_first:
+            self.oversight = Oversight(shared, self.model, self._optimizers)
         self.schedule.on_joined()
 
     def _attach(self) -> int:
@@ -228,16 +236,31 @@ class Rounds:
             shared.attached.bounds.bounds if shared.course.rules > 1 else None
         )
 
+    def _job_rate(self) -> JobRate:
+        session = self.session
+        return JobRate(
+            self._optimizers,
+            session.island,
+            fragments=self.fragments,
+            is_own=session.settings.own_inner,
+            has_whole_model=session.sibling.processes == 1
+            or bool(self.shared.layout.replica_shards),
+        )
+
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
         if self._is_released:
             raise errors.SessionClosed(_RELEASED)
         self.just_synced, self._synced_between_steps = self._synced_between_steps, False
         self.tally.step(loss)
+        if self.oversight is not None:
+            self.oversight.after_step(loss)
         steps, stopwatch = self.tally.steps, self.pilot.stopwatch
         self.shared.attached.after_step(steps, steps_of_job=self.shared.course.done.steps)
-        self._following.after_step(steps)
+        self.following.after_step(steps)
         if self.session.sibling.is_first:
+            self._rates.after_step()
+            self.helm.rate.after_step()
             self.copies.after_step(steps)
             self.constraints.watch.before_method()
             if self.pilot.islands > 1 and not self.session.shard:
@@ -271,6 +294,10 @@ class Rounds:
         shared, staged = self.shared, self._empty_contribution()
         has_share = self.tally.has_share(round_of(staged.index, self.fragments))
         staged.steps = self.tally.steps_since(staged.fragment)
+        take = partial(
+            self._rates.take, staged.fragment, closes=closes(staged.index, self.fragments)
+        )
+        staged.reach, rates = self.session.sibling.once(take)
         weight = self.tally.take_weight(staged.fragment, has_data=shared.has_data)
         if weight > 0 and (has_share or self.schedule.counts_partial_rounds):
             staged.weight = weight
@@ -286,7 +313,7 @@ class Rounds:
         if closes(staged.index, self.fragments):
             staged.memo = self.session.sibling.once(self.stream.get_memo) if has_share else b""
             staged.memo += roll_call.memo_of(self._answer) if shared.ledger.roster else b""
-            self.pilot.contribute(staged, self.helm.pending())
+            self.pilot.contribute(staged, self.helm.pending(), rates)
             ids, peer = self.session.view.ids, self.session.peer_id
             rank = ids.index(peer) if peer in ids else len(ids)
             shared.attached.contribute(staged, turn=self.running * len(ids) + rank)
@@ -355,7 +382,9 @@ class Rounds:
         shared.attached.merge_buffers(staged, exchanged)
         settled = None
         if closes(staged.index, self.fragments):
-            self.pilot.close(staged, exchanged)
+            received = self.pilot.close(staged, exchanged)
+            if self.session.sibling.is_first:
+                self._rates.hear(staged.report, received, shared.course.done.steps)
             settled = self.shares.settle(exchanged)
         if settled is not None and staged.late:  # A late island carries its data share over.
             self._enter_round(self.running + 1)
@@ -376,15 +405,18 @@ class Rounds:
         if not mid_step:
             self.catch_up()
         if settled is not None:
+            loss, contributed = float(staged.loss), self.exchange.has_contributed(staged)
+            if self.oversight is not None and not mid_step:  # The next reading covers both.
+                self.oversight.outcome.round_over(settled.round, loss if contributed else math.nan)
             self.session.round_over(
                 round_=settled.round,
                 epoch=exchanged.epoch,
                 data_epoch=settled.data_epoch,
                 used=settled.used,
                 read=settled.read,
-                loss=float(staged.loss),
+                loss=loss,
                 digest=shared.digest if shared.is_identical else "",
-                contributed=self.exchange.has_contributed(staged),
+                contributed=contributed,
                 sync_s=time.monotonic() - began_s,
                 exchange_s=sum(self._ops_s),
                 chosen_steps=self.sync_every if self._chooses_steps else 0,
@@ -411,8 +443,11 @@ class Rounds:
         self.begin_share(self.sync_every)
         self.tally.begin_round()
         self.share, self.data_epoch = self.shares.own(round_)
-        if self.shared.kept_sync is not None:
-            self.shared.kept_sync.begin(round_, self.shares.holders(round_), trains=self.has_share)
+        if (kept := self.shared.kept_sync) is not None:
+            is_new = kept.is_missing
+            kept.begin(round_, self.shares.holders(round_), trains=self.has_share)
+            if is_new and not kept.is_missing and self.session.settings.own_inner:
+                self.session.sibling.once(self._made.put_back_all)
         self.schedule.on_round_begin()
 
     def finish(self) -> None:
@@ -618,13 +653,19 @@ class Rounds:
         self._before_write(is_merge=True)
         self.schedule.merge.catch_up(self.shared)
         self.pilot.look(max(self.running, self.round))
-        self._following.advance_to(self.pilot.position.steps)
+        self.following.advance_to(self.pilot.position.steps)
+        self.session.sibling.once(self._rates.follow)
+        self.helm.rate.follow(self._rates)
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         self.session.sibling.once(self.copies.after_write)
         if self.guard.take_refusal(self._optimizers) | self.screen.take_reset(self._optimizers):
             self.helm.rate.ramp_fresh(self._optimizers)
             self.reset_model()
+            if self.oversight is not None:
+                self.oversight.outcome.after_reset()
         self._projected.refresh()
+        if self.oversight is not None:
+            self.oversight.calls.after_write()
 
     def _before_write(self, *, is_merge: bool) -> None:
         self.session.sibling.once(lambda: self.constraints.before_write(is_merge=is_merge))
@@ -672,6 +713,11 @@ class Rounds:
             return 0
         due = self.round + math.ceil((progress.total_steps - progress.steps) / self.sync_every)
         return max(self.round, min(due, last or due))
+
+    @property
+    def part_done(self) -> float:
+        """The part of the run that is committed; 0 while that says nothing about its end."""
+        return self.pilot.progress.fraction if self.rounds_due else 0.0
 
     def has_reached_limit(self) -> bool:
         """Returns whether the job has trained the steps, samples or tokens that the script asked
@@ -741,6 +787,8 @@ class Rounds:
         self.schedule.on_training()
         self.tally.drew(samples, tokens)
         self.session.progress.tokens += tokens
+        if self.oversight is not None:
+            self.oversight.drew(self.turn, samples, tokens)
 
     def end_round(self) -> None:
         """Ends the running round early because this island has run out of data."""

@@ -36,6 +36,8 @@ class JobState:
         self.stream = StreamPosition(lead=overlaps)
         """The position in the job's data, if that is a stream."""
         self.course = courses.Course()
+        self.learning: Mapping[str, Any] = {}
+        """What this process makes of its losses. It is not shared, but checkpoints record it."""
         self.script_steps = period
         """The script's `sync_every`, which holds unless the course changes it."""
 

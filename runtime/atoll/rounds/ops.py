@@ -83,6 +83,8 @@ class Staged:
     loss: torch.Tensor | float = math.nan
     steps: range = range(0)
     """This process's inner steps behind Delta."""
+    reach: float = 0.0
+    """How far the learning rate let one of them move the model, in any unit."""
     size: rule.Size | None = None
     """Delta's size, which heads the memo while the exchange runs."""
     compared: tuple[int, Sequence[rule.Size], Sequence[float]] | None = None

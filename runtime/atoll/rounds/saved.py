@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.checkpoint.history import LEARNING
 from atoll.checkpoint.island_checkpoints import Held
 from atoll.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.export.description import Description
@@ -172,6 +173,7 @@ class SavedOuter(SavedState):
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
         theta, ready = groups[_GROUPS["theta"]], self._state.write_back()
         groups[_GROUPS["theta"]], ready = self._projected.for_checkpoint(theta, ready)
+        values |= {LEARNING: self.shared.learning} if self.shared.learning else {}
         return Snapshot(
             round=self.round,
             op_number=self.shared.op_number,
@@ -267,6 +269,7 @@ class SavedOuter(SavedState):
         resumed, self.knew_inner = self._resumed(values), "inner" in values.get("course", {})
         self._tell(resumed.notes)
         self._description.compare(values)
+        self.shared.learning = values.get(LEARNING, {})
         if peaks := values.get("peaks"):  # Older checkpoints have none.
             is_alike = len(peaks) == self.shared.fragments
             self.shared.peaks = peaks if is_alike else [math.hypot(*peaks)] * self.shared.fragments
@@ -331,7 +334,7 @@ class SavedOuter(SavedState):
     def _resumed(self, values: Mapping[str, Any]) -> resuming.Resumed:
         script = resuming.Script(
             identity=self._state.settings,
-            inner=self.shared.inner_settings,
+            inner=self.shared.inner_for_job,
             first=self.first_settings,
             adjustable={name for part in self._parts for name in part.settings},
             kinds=self.shared.kinds,

@@ -17,6 +17,7 @@ from atoll import errors
 from atoll.accelerator.host_memory import copied, pinned
 from atoll.data import ledger as ledgers
 from atoll.data.sites.roster import restarted
+from atoll.model import shapes
 from atoll.rounds.any_theta import AnyTheta, has_trained
 from atoll.rounds.attached_model import AttachedModel
 from atoll.rounds.island.division import Division
@@ -25,6 +26,7 @@ from atoll.rounds.joining.draft import Draft, Replayable
 from atoll.rounds.joining.intake import Intake
 from atoll.rounds.joining.one_version import OneVersion
 from atoll.rounds.joining.sweep import Sweep
+from atoll.rounds.keeping.inner_settings import check_inner
 from atoll.rounds.keeping.kept import KeptObjects, KeptSnapshot
 from atoll.rounds.keeping.kept_sync import KeptSync
 from atoll.rounds.layout import Layout
@@ -119,7 +121,7 @@ class SharedOuter(JobState):
         """Set if rounds run slab by slab (`atoll.rounds.slabs`)."""
         self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
         self.layout, self.fragments = layout, len(layout.fragments)
-        self.kinds = kinds
+        self.kinds, self._shapes = kinds, shapes.listed(layout.trained)
         self.state = OuterState(
             [fragment.numel for fragment in layout.fragments],
             kinds,
@@ -161,6 +163,11 @@ class SharedOuter(JobState):
         """Serves the objects of `keep=` to joiners."""
         after = 1 + self.state.buffers
         self.kept_sync = KeptSync(self.session, self._attachments, objects, after=after)
+
+    @property
+    def inner_for_job(self) -> Settings:
+        """The inner settings that a job takes over if it starts from this island's state."""
+        return {} if self.session.settings.own_inner else self.inner_settings
 
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
@@ -337,7 +344,7 @@ class SharedOuter(JobState):
 
     def seed(self, op_number: int, members: tuple[PeerId, ...]) -> None:
         self.op_number, self.has_old_theta = op_number, False
-        self.course = replace(self.course, inner=self.course.inner or self.inner_settings)
+        self.course = replace(self.course, inner=self.inner_for_job or self.course.inner)
         ledger = replace(self.ledger, at_once=self._schedule.overlaps)
         if ledger.roster is None:
             self.stream.reassign(members)
@@ -361,8 +368,7 @@ class SharedOuter(JobState):
         self, manifest: Manifest, holders: Sequence[PeerId], end: float
     ) -> Download | None:
         """Starts from the state that was inherited or fetched before, if there is one."""
-        self.adopt_defaults(manifest.values)
-        self.state.check(manifest)
+        self._check(manifest)
         if self._past is None:
             self.state.adopt_inherited()
             is_own = self.is_collective and not self.is_identical
@@ -379,12 +385,21 @@ class SharedOuter(JobState):
         return self._sweep
 
     def targets(self, manifest: Manifest) -> list[torch.Tensor]:
-        self.adopt_defaults(manifest.values)
-        self.state.check(manifest)
+        self._check(manifest)
         self.attached.check_values(manifest.values)
         self.has_old_theta = has_trained(manifest) and self._exchange.renews_theta(manifest.values)
         self._any_theta.is_whole |= bool(self.state.hash_of(0))
         return self.state.bytes_of(self._receiving or self.receive_buffers())
+
+    def _check(self, manifest: Manifest) -> None:
+        """Raises MismatchError unless this script has the job's model, method and optimizer."""
+        values = manifest.values
+        self.adopt_defaults(values)
+        if not self.state.has_parameters(values, self.layout.names):
+            shapes.check(self._shapes, values.get("shapes"))
+        self.state.check(manifest)
+        if not self.session.settings.own_inner:
+            check_inner(self.inner_settings, self.parse_position(values)[2].inner)
 
     def adopt(self, manifest: Manifest) -> None:
         self.load_position(manifest.values, is_live=True)
@@ -396,7 +411,7 @@ class SharedOuter(JobState):
 
     def publish(self) -> None:
         """Serves the current state to joiners, and to members that must be healed."""
-        manifest = self.state.manifest(self.op_number, self.values())
+        manifest = self.state.manifest(self.op_number, self.values() | {"shapes": self._shapes})
         has_joiner = self.session.has_joiners
         self.digest = self.state.publish(self._attachments, manifest, keeps_former=has_joiner)
 

@@ -42,11 +42,22 @@ class Progress:
     """The round and epoch limits of the current `Session.batches` call."""
     is_at_limit: bool = False
     """Whether the last training loop has reached its limit, so that no signal can cut it short."""
+    asked: set[Limits] = field(default_factory=set)
+    """The limits that the script has given to its first calls."""
     fence_s: float = 0.0
     """How long the last view change blocked new ops."""
     _ended_s: float = 0.0
     _received: int = 0
     _by_link: Mapping[bytes, int] = field(default_factory=dict)
+
+    def ask_for(self, limits: Limits) -> None:
+        if len(self.asked) < 2:
+            self.asked.add(limits)
+
+    @property
+    def has_one_loop(self) -> bool:
+        """Whether the script has given a limit, and no other so far."""
+        return len(self.asked) == 1 and Limits() not in self.asked
 
     def take_round_s(self) -> float:
         """Returns the seconds since the previous call or, at first, since training began."""

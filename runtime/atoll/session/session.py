@@ -311,6 +311,7 @@ class Session(Connection):
             loader=options,
             private=private,
         )
+        self.progress.ask_for(request.limits)
         return self._data.batches(self._method, request)
 
     # --- hooks for methods ------------------------------------------------------------------------
@@ -411,6 +412,7 @@ class Session(Connection):
             agreement=agreement,
             epoch=epoch,
             rounds_due=0 if self._method is None else self._method.rounds_due,
+            part_done=getattr(self._method, "part_done", 0.0),
         )
         if healed:
             self._reporter.notice("healed", healed)
@@ -447,6 +449,7 @@ class Session(Connection):
         Raises:
             CheckpointError: Neither `checkpoint_url` nor the local disk has taken that round. Under
                 `atoll run` the script continues instead, and the launcher's exit code says so.
+            LoopError: The loop has ended without training, because it lacks a call.
         """
         self._close(departure_reason(None, self.leaving), timeout_s, sys.exception())
 
@@ -549,6 +552,10 @@ class Session(Connection):
         if self._closed or os.getpid() != self._pid:  # only the parent of a fork closes
             return
         self._closed = True
+        oversight = getattr(self._method, "oversight", None)
+        fault: errors.LoopError | None = None if oversight is None else oversight.close()
+        if fault and reason is Departure.FINISHED and error is None:
+            reason, error = Departure.CRASHED, fault
         self._data.close()
         try:
             with self.activity.working("saving a checkpoint", math.inf), self.draws.own():
@@ -562,6 +569,8 @@ class Session(Connection):
             if self._has_state or self._method is not None:
                 self.training.end(error, has_left=self.leaving)
                 getattr(self._method, "release", bool)()
+        if fault is not None and error is fault:
+            raise fault
         if failure is not None:
             raise failure
 

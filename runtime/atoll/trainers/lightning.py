@@ -24,10 +24,10 @@ from lightning.pytorch.loops.fetchers import _DataFetcher, _DataLoaderIterDataFe
 
 from atoll.data.ranks import DataRank
 from atoll.errors import MisuseError
+from atoll.rounds.keeping.schedules import counts_steps
 from atoll.trainers.loaders import TrainerData, data_of, gathered, reseed
 from atoll.trainers.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
-from atoll.trainers.schedules import counts_steps
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

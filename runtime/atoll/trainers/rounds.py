@@ -28,11 +28,11 @@ from atoll.data.samplers import check_length, set_epoch
 from atoll.data.shards.source import Shards
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
-from atoll.rounds.keeping.following import rates_of, schedules_in, set_rates
+from atoll.rounds.keeping.schedules import counts_steps, rates_of, schedules_in, set_rates
 from atoll.session.graceful_shutdown import LeaveDecision
 from atoll.trainers import final_model
 from atoll.trainers.loaders import gathered
-from atoll.trainers.schedules import MovableSchedule, counts_steps
+from atoll.trainers.schedules import MovableSchedule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -299,6 +299,7 @@ class TrainerRounds:
     def _movable(self, schedule: object, rate: float) -> MovableSchedule:
         movable = self._made.get(schedule) or MovableSchedule(schedule)
         movable.rate = rate
+        self.method.rounds.following.leave_alone(schedule)
         return movable
 
     def look(self) -> None:

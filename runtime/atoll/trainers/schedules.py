@@ -10,14 +10,9 @@ import math
 import warnings
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR
 
-from atoll.rounds.keeping.following import count_of, rates_of, set_rates
-
-
-def counts_steps(schedule: object) -> bool:
-    """Returns whether a schedule is a function of its step, and not of a metric."""
-    return isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
+from atoll.rounds.keeping.schedules import count_of, last_count_of, rates_of, set_rates
 
 
 class MovableSchedule:
@@ -35,7 +30,7 @@ class MovableSchedule:
     def move_to(self, step: int) -> None:
         schedule = self._schedule
         # OneCycleLR raises if the trainer's next step takes it beyond its total.
-        last = getattr(schedule, "total_steps", math.inf) - math.ceil(self.rate)
+        last = last_count_of(schedule) + 1 - math.ceil(self.rate)
         target, count = int(min(step * self.rate + 1e-9, last)), count_of(schedule)
         if target == count:
             return

@@ -81,7 +81,7 @@ class Incident:
     text: str = ""
     island: str = ""
     rounds: int = 0
-    """For a loss of the state, the number of rounds lost."""
+    """For a loss of the state, the number of rounds lost. For a ruin, its first round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +113,10 @@ class LearningFacts:
     rise: Rise | None = None
     apart: tuple[LossApart, ...] = ()
     outliers: tuple[Incident, ...] = ()
+    ruin: Incident | None = None
+    """An island's finding that the model is ruined, which no rise of the job's loss may show."""
+    same_batches: Incident | None = None
+    """Names the islands that train on identical batches."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,6 +159,9 @@ class JobFacts:
     """When the last round ended, or the first view formed."""
     round_s: float | None = None
     """The median duration of recent rounds, once it is known."""
+    left_s: float | None = None
+    """The time that the rest of the job takes at the present pace: 0 until that is measured, and
+    None if the islands report only rounds."""
     min_islands: int = 1
     is_after_outage: bool = False
     islands: tuple[IslandFacts, ...] = ()

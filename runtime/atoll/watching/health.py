@@ -22,6 +22,7 @@ from atoll.watching.history import compute_and_wait_s
 from atoll.watching.learning import Learning
 from atoll.watching.lines import Figures, Lines
 from atoll.watching.loss_curve import Rise
+from atoll.watching.pace import Pace
 from atoll.watching.phrases import truncate
 from atoll.watching.verdict import Stage
 
@@ -83,6 +84,7 @@ class Health:
         self.figures: Figures = {}
         self.is_probing = False
         """The coordinator keeps both current: the measured links, and whether it measures them."""
+        self._pace = Pace()
 
     @property
     def rise(self) -> Rise | None:
@@ -101,6 +103,8 @@ class Health:
         elif unix_s - facts.now_s < VERDICT_INTERVAL_S and (facts.round or not status.round):
             return
         islands = tuple(_island_facts(status))
+        if facts.is_paused:
+            self._pace.begin_anew()
         for island in islands:
             self._gone.pop(island.name, None)
         self._track_refusals(status, unix_s)
@@ -114,6 +118,7 @@ class Health:
             rounds_due=max(due, default=0) or facts.rounds_due,
             moved_s=unix_s if facts.is_paused or facts.is_cut_off else facts.moved_s,
             round_s=self._median_round_s(),
+            left_s=self._pace.left_s(unix_s),
             min_islands=status.min_islands,
             is_after_outage=status.is_after_outage,
             islands=islands,
@@ -148,6 +153,9 @@ class Health:
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""
         self._learning.record_event(event, unix_s)
+        self._pace.record_event(event, unix_s)
+        if event.notes is not None and event.notes.ruin and not self._facts.learning.ruin:
+            self._facts = replace(self._facts, now_s=0.0)  # A launcher may be about to end.
         match event.kind:
             case "round":
                 self._on_round(event, unix_s)

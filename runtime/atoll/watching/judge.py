@@ -18,15 +18,18 @@ SETTLE_S = {"slow": 30.0, "waits": 900.0, "few": 10.0, "line": 10.0}
 """How long these kinds must persist to be reported; one round or the job's end can cause them."""
 STALL_KINDS = ("still", "few")
 """The kinds of findings that mean that training has stalled."""
+LOSS_KINDS = ("spike", "rising", "apart")
+"""A job with even a note of these kinds is not called healthy."""
 
 FirstSeen = Mapping[tuple[str, str], float]
 """Maps a finding's kind and island to the time when it first appeared."""
 
 
 def run_rules(facts: JobFacts) -> list[Finding]:
-    """Returns the findings of all rules. Once the job has ended, only a ruined model matters."""
+    """Returns the findings of all rules. Once the job has ended, only what it learned matters."""
     if facts.stage in (Stage.FINISHED, Stage.STOPPING):
-        return [found for found in learning_rules.loss_rise(facts) if found.level is Level.ALARM]
+        rises = [found for found in learning_rules.loss_rise(facts) if found.level is Level.ALARM]
+        return [*learning_rules.ruin(facts), *rises, *learning_rules.same_batches(facts)]
     rules = (*link_rules.RULES, *island_rules.RULES, *job_rules.RULES, *learning_rules.RULES)
     return [finding for rule in rules for finding in rule(facts)]
 
@@ -67,7 +70,7 @@ def judge(facts: JobFacts, findings: Sequence[Finding]) -> Verdict:
     stands_still = any(_is_stall(finding) for finding in ranked)
     until_s = 0.0 if stands_still or facts.is_paused else _estimated_end_s(facts)
     progress = _progress(facts, until_s)
-    headline = _healthy_headline(facts, progress)
+    headline = _healthy_headline(facts, progress, any(one.kind in LOSS_KINDS for one in ranked))
     if worst is not None:
         has_ended = facts.stage in (Stage.FINISHED, Stage.STOPPING)
         headline = f"{headline}. {worst.text}" if has_ended else worst.text
@@ -103,7 +106,7 @@ def _count_present(facts: JobFacts) -> int:
     return sum(island.name in facts.wanted for island in candidates)
 
 
-def _healthy_headline(facts: JobFacts, progress: str) -> str:
+def _healthy_headline(facts: JobFacts, progress: str, has_loss_finding: bool) -> str:
     match facts.stage:
         case Stage.FINISHED:
             return f"Finished at {time_tag(facts.began_s)}: {progress}"
@@ -114,7 +117,7 @@ def _healthy_headline(facts: JobFacts, progress: str) -> str:
         case _ if facts.is_paused:
             return progress[0].upper() + progress[1:]
         case _:
-            return f"Healthy: {progress}"
+            return f"{'Training' if has_loss_finding else 'Healthy'}: {progress}"
 
 
 def _progress(facts: JobFacts, until_s: float) -> str:
@@ -136,6 +139,8 @@ def _progress(facts: JobFacts, until_s: float) -> str:
 
 def _estimated_end_s(facts: JobFacts) -> float:
     """Returns the Unix time at which the job should finish, or 0 if it is unknown."""
+    if facts.left_s is not None:
+        return facts.now_s + facts.left_s if facts.left_s and facts.stage is Stage.TRAINING else 0.0
     left = facts.rounds_due - facts.round
     if facts.stage is not Stage.TRAINING or not facts.round_s or left <= 0:
         return 0.0

@@ -11,9 +11,10 @@ from dataclasses import asdict
 from statistics import fmean, median
 from typing import Any
 
-from atoll.membership.events import JobEvent, JobStatus
+from atoll.membership.events import JobEvent, JobStatus, RoundNotes
 from atoll.watching.facts import Incident, LearningFacts, LossApart
 from atoll.watching.loss_curve import BLOCK, SPIKE_OF_RISE, Curve, rise_of, smallest_rise
+from atoll.watching.phrases import join_names
 
 _KEPT_OUTLIERS = 256
 
@@ -28,21 +29,48 @@ class Learning:
         self._job = Curve(saved["losses"])
         self._islands: dict[str, Curve] = {}
         self._outliers = [Incident(**incident) for incident in saved["outliers"]]
+        self._ruin = Incident(**saved["ruin"]) if saved.get("ruin") else None
+        self._ruined_above = float(saved.get("ruined_above", 0))
+        self._may_rise = int(saved.get("may_rise", 0))
+        self._same_batches: Incident | None = None
 
     def saved(self) -> dict[str, Any]:
         """Returns the state that outlives the coordinator, as JSON values."""
         losses = [[at, float(f"{loss:.5g}"), round(s)] for at, loss, s in self._job.points]
-        return {"losses": losses, "outliers": [asdict(incident) for incident in self._outliers]}
+        return {
+            "losses": losses,
+            "outliers": [asdict(incident) for incident in self._outliers],
+            "ruin": self._ruin and asdict(self._ruin),
+            "ruined_above": self._ruined_above,
+            "may_rise": self._may_rise,
+        }
 
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         if event.kind == "round":
+            self._take_notes(event, event.notes or RoundNotes(), unix_s)
             self._job.add(event.round, event.loss, unix_s)
         elif event.kind == "steered" and event.message.startswith("rollback "):
             self._job.go_back(event.round)
+            self._ruin = None
         elif event.kind == "outlier":
             others = [incident for incident in self._outliers if incident.island != event.island]
             latest = Incident(at_s=unix_s, text=event.message, island=event.island)
             self._outliers = [*others, latest][-_KEPT_OUTLIERS:]
+
+    def _take_notes(self, event: JobEvent, notes: RoundNotes, unix_s: float) -> None:
+        if math.isfinite(event.loss):
+            self._may_rise = notes.may_rise
+        for curve in (self._job, *self._islands.values()) if notes.loss_from else ():
+            curve.begin_at(notes.loss_from)
+        if notes.ruin:
+            at_s = unix_s if self._ruin is None else self._ruin.at_s
+            self._ruin = Incident(at_s=at_s, text=notes.ruin, rounds=notes.ruined_since)
+            self._ruined_above = notes.ruined_above
+        elif self._ruin and (event.loss < self._ruined_above or event.round < self._ruin.rounds):
+            self._ruin = None  # It outlasts the island that has found it.
+        at_s = unix_s if self._same_batches is None else self._same_batches.at_s
+        names = join_names(notes.same_batches) if notes.same_batches else ""
+        self._same_batches = Incident(at_s=at_s, text=names) if names else None
 
     def observe(self, status: JobStatus, unix_s: float) -> LearningFacts:
         """Records the members' losses, and returns the current facts."""
@@ -57,7 +85,9 @@ class Learning:
             if pairs:
                 self._islands[name].add(max(pairs)[0], fmean(loss for _, loss in pairs), unix_s)
         return LearningFacts(
-            rise=rise_of(self._job.points),
+            rise=rise_of(self._job.points, self._may_rise),
+            ruin=self._ruin,
+            same_batches=self._same_batches,
             apart=tuple(self._apart()),
             outliers=tuple(self._outliers),
         )

@@ -20,14 +20,39 @@ def loss_rise(facts: JobFacts) -> Iterator[Finding]:
     is_ruin = rise.is_ruin or (facts.stage is Stage.FINISHED and rise.is_severe)
     verb = "jumped in" if rise.is_sudden else "has been rising since"
     advice = f"atoll rollback {JOB}--skip-data  # to before round {rise.began.round}"
+    is_note = rise.has_settled or rise.is_excused
     yield Finding(
         kind="spike" if rise.is_sudden else "rising",
-        level=Level.ALARM if is_ruin else Level.NOTE if rise.has_settled else Level.WARNING,
+        level=Level.ALARM if is_ruin else Level.NOTE if is_note else Level.WARNING,
         text=f"The loss {verb} round {rise.began.round} ({time_tag(rise.began.unix_s)}): it was "
         f"{rise.best:.4g} and is {rise.loss:.4g}",
         since_s=rise.began.unix_s,
         advice=advice if is_ruin else f"if it stays and the data is the same, {advice}",
     )
+
+
+def ruin(facts: JobFacts) -> Iterator[Finding]:
+    """Reports that an island has found the model ruined."""
+    if (found := facts.learning.ruin) is not None:
+        yield Finding(
+            kind="ruined",
+            level=Level.ALARM,
+            text=found.text,
+            since_s=found.at_s,
+            advice=f"lower the learning rate, then atoll rollback {JOB}# or start again",
+        )
+
+
+def same_batches(facts: JobFacts) -> Iterator[Finding]:
+    """Reports islands whose own loaders give the same batches."""
+    if (found := facts.learning.same_batches) is not None:
+        yield Finding(
+            kind="same_batches",
+            level=Level.WARNING,
+            text=f"{found.text} train on identical batches, and learn no more than one island",
+            since_s=found.at_s,
+            advice="read the data with session.batches, or seed the loader by session.island",
+        )
 
 
 def loss_apart(facts: JobFacts) -> Iterator[Finding]:
@@ -63,4 +88,10 @@ def outliers(facts: JobFacts) -> Iterator[Finding]:
         )
 
 
-RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (outliers, loss_apart, loss_rise)
+RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
+    outliers,
+    loss_apart,
+    ruin,
+    loss_rise,
+    same_batches,
+)

@@ -6,10 +6,11 @@ large beside the loss itself, beside its noise, and beside what training has gai
 
 from __future__ import annotations
 
+import enum
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import NamedTuple
 
@@ -24,6 +25,14 @@ SPIKE_OF_RISE = 2.5
 SETTLED_POINTS = 50
 """A loss that has not risen further for this long has a new level, as after a change of data."""
 _NOISE_POINTS = 20
+
+
+class MayRise(enum.IntEnum):
+    """In which ways a loss may rise without a fault. `outlook` decides that."""
+
+    NO = 0
+    SLOWLY = 1
+    ANYHOW = 2
 
 
 class LossPoint(NamedTuple):
@@ -45,6 +54,8 @@ class Rise:
     is_severe: bool
     """The last two losses are as high as a ruin's. The model may recover if training goes on."""
     has_settled: bool
+    is_excused: bool = False
+    """Such a loss may rise, so the model is not ruined."""
 
 
 class Curve:
@@ -66,13 +77,17 @@ class Curve:
             first = first if first < MAX_POINTS // 2 else 1
             del self.points[first : first + MAX_POINTS // 2 - SETTLED_POINTS : 2]
 
+    def begin_at(self, round_: int) -> None:
+        """Drops the points before a round."""
+        self.points = [point for point in self.points if point.round >= round_]
+
     def go_back(self, round_: int) -> None:
         """Drops the points after a round."""
         while self.points and self.points[-1].round > round_:
             self.points.pop()
 
 
-def rise_of(points: Sequence[LossPoint]) -> Rise | None:
+def rise_of(points: Sequence[LossPoint], may_rise: int = MayRise.NO) -> Rise | None:
     """Returns the rise that the curve ends in, if any."""
     losses = [point.loss for point in points]
     if len(losses) <= BLOCK:
@@ -93,7 +108,9 @@ def rise_of(points: Sequence[LossPoint]) -> Rise | None:
         return None
     is_steady = level - median(high[: len(high) // 2 + 1]) < margin / 4
     ruinous = best + max(gain / 2, abs(best) / 2, spike)
-    return Rise(
+    if best < 0:  # Such a loss may rightly rise towards 0, as a critic's does.
+        ruinous = max(ruinous, losses[0] + max(gain, abs(losses[0])))
+    rise = Rise(
         began=points[start],
         best=best,
         loss=losses[-1],
@@ -102,6 +119,8 @@ def rise_of(points: Sequence[LossPoint]) -> Rise | None:
         is_severe=min(losses[-2:]) > ruinous,
         has_settled=len(high) >= SETTLED_POINTS and is_steady,
     )
+    is_excused = may_rise >= (MayRise.ANYHOW if is_sudden else MayRise.SLOWLY)
+    return replace(rise, is_ruin=False, is_severe=False, is_excused=True) if is_excused else rise
 
 
 def smallest_rise(losses: Sequence[float], gain: float) -> float:

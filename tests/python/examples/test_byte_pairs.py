@@ -124,6 +124,19 @@ def test_tokens_in_an_unknown_kind_of_file_are_not_taken_for_a_text(tmp_path, sa
         load(tmp_path / "tokens.pt", 1000)
 
 
+def test_a_text_gives_the_same_tokens_in_every_known_encoding_and_none_is_guessed(tmp_path):
+    def fingerprint(saved, **options):
+        (tmp_path / "text").write_bytes(("one\n" + "жёлтый кот и пёс\n" * 40).encode(saved))
+        options |= {"length": 8, "vocabulary": 300, "cache_dir": tmp_path / "cache"}
+        return tokens.prepare(str(tmp_path / "text"), **options)[0].fingerprint
+
+    assert fingerprint("utf-8") == fingerprint("utf-16") == fingerprint("cp1251", encoding="cp1251")
+    with pytest.raises(SystemExit, match="line 2: byte 0xE6 is not UTF-8"):
+        fingerprint("cp1251")
+    with pytest.raises(SystemExit, match="there is no encoding 'ansi'"):
+        fingerprint("cp1251", encoding="ansi")
+
+
 def test_a_text_that_is_too_short_is_refused(tmp_path):
     (tmp_path / "text").write_bytes(TEXT)
     with pytest.raises(SystemExit, match="the text is too short for one sequence"):

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from fake_job import job_status
 
-from atoll.membership.events import JobEvent, PeerStatus
+from atoll.membership.events import JobEvent, PeerStatus, RoundNotes
 from atoll.membership.messages import PeerInfo, Report
 from atoll.watching.facts import SupervisedIsland
 from atoll.watching.health import Health
@@ -138,3 +138,41 @@ def test_an_outlier_fades_unless_its_island_was_removed():
     health.supervise([SupervisedIsland(name="island-1", state="refused")])
     train(health, [4001], falling)
     assert health.verdict.headline.startswith("island-1 was removed at")
+
+
+@pytest.mark.parametrize(
+    "curves", [[lambda r: falling(r) + (r > 100)], [falling, lambda r: 4 + 5 / math.sqrt(r)]]
+)
+def test_a_job_with_a_note_on_its_loss_is_not_called_healthy(curves):
+    health = Health()
+    assert set(train(health, range(1, 200), *curves).values()) == {Level.NOTE}
+    assert health.verdict.headline.startswith("Training: round 199")
+
+
+def test_a_negative_loss_may_rise_but_not_far_above_its_start():
+    for end, level in ((-0.2, Level.WARNING), (900, Level.ALARM)):
+        found = train(Health(), range(1, 60), lambda r, end=end: -min(r, 20) / 4 if r < 50 else end)
+        assert found == {("spike", ""): level}
+
+
+def tell(health, at_s, kind="round", round_=1, **notes):
+    fields = {"kind": kind, "round": round_, "notes": RoundNotes(**notes)}
+    health.record_event(JobEvent(number=0, at_s=0, message="", **fields), BEGAN_S + at_s)
+    health.observe(status_of(round_, [1.0]), BEGAN_S + at_s)
+
+
+def test_islands_with_identical_batches_head_the_verdict():
+    tell(health := Health(), 1, same_batches=("island-0", "island-1"))
+    assert health.verdict.headline.startswith("island-0 and island-1 train on identical batches")
+
+
+def test_the_end_follows_the_work_done_since_an_island_has_left():
+    health = Health()
+    for round_ in range(1, 31):  # Long rounds do a hundredth of the run in 10 s.
+        tell(health, 10 * round_, round_=round_, part_done=round_ / 100)
+    assert health.verdict.until_s == pytest.approx(BEGAN_S + 1000)
+    tell(health, 301, "left", 30)
+    assert "done about" not in health.verdict.headline
+    for round_ in range(1, 4):  # Short ones do half as much in that time.
+        tell(health, 301 + round_, round_=30 + round_, part_done=0.3 + round_ / 2000)
+    assert health.verdict.until_s == pytest.approx(BEGAN_S + 301 + 1400)

@@ -17,7 +17,7 @@ from atoll.rounds.course import report as reports
 from atoll.rounds.course import settings, state
 from atoll.rounds.course.orders import obeyed
 from atoll.rounds.course.progress import Progress, fraction_of, progress_of, steps_until, work_of
-from atoll.rounds.course.report import RoundReport
+from atoll.rounds.course.report import Rates, RoundReport
 from atoll.rounds.course.stopwatch import Stopwatch
 from atoll.rounds.island.vote import Topic
 from atoll.rounds.work import Work
@@ -110,6 +110,23 @@ class Pilot:
             ahead = Work(steps, steps * self._assigned[1] // self._assigned[0], ahead.tokens)
         return progress_of(self._course.done + ahead, self._goal())
 
+    @property
+    def passes(self) -> int:
+        """The passes after which the running loop ends, or 0."""
+        return self._shared.session.progress.limits.epochs or 0
+
+    @property
+    def has_one_loop(self) -> bool:
+        """Whether the running loop's limit looks like that of the whole run."""
+        return self._shared.session.progress.has_one_loop
+
+    def steps_alone(self) -> float:
+        """Returns the steps that this island alone would need for the goal, or 0 if the goal does
+        not depend on the number of islands."""
+        goal, own = self._goal(), self._tally.now
+        amounts = (due * own.steps / has for due, has in zip(goal, own, strict=True) if due and has)
+        return 0.0 if goal.steps else min(amounts, default=0.0)
+
     def ask(self, changes: Settings, known: Settings) -> None:
         """Sends the changes with every report until one has committed. Raises MisuseError."""
         settings.check(changes, known, fragments=self.least_steps)
@@ -196,13 +213,15 @@ class Pilot:
             timing=self.stopwatch.take() if self.stopwatch else None,
         )
 
-    def contribute(self, staged: Staged, orders: tuple[Order, ...]) -> None:
+    def contribute(
+        self, staged: Staged, orders: tuple[Order, ...], rates: Rates | None = None
+    ) -> None:
         """Appends this island's report to the op's memo."""
-        staged.report = self.report(orders)
+        staged.report = replace(self.report(orders), rates=rates)
         staged.memo = reports.appended(staged.memo, staged.report)
 
-    def close(self, staged: Staged, exchanged: Exchanged) -> None:
-        """Strips the reports from the memos, and counts the round."""
+    def close(self, staged: Staged, exchanged: Exchanged) -> list[RoundReport]:
+        """Strips the reports from the memos, counts the round, and returns them."""
         received = self._take_reports(staged, exchanged)
         if staged.memo and staged.report is not None:
             sent = staged.report.changes.items()
@@ -210,6 +229,7 @@ class Pilot:
         has_steps = any(one.work.steps for one in received)
         self._has_unsent_work = has_steps and not self.ends_whole(self._shared.round)
         self.count(received, len(exchanged.members))
+        return received
 
     def count(self, received: list[RoundReport], islands: int) -> None:
         """Counts a committed round from its reports, and plans another."""

@@ -1,16 +1,17 @@
 """Factors on the inner learning rate: `lr_scale`, and `inner_gain`, which spares weight decay.
 A method with a gain also ramps the rate of an Adam that begins without moments in mid-run.
 
-The rate is scaled only while the optimizer steps. Schedules, scripts and checkpoints see their own
-value, so the factor applies exactly once however the rate is computed. The same holds for the beta2
-that goes with a gain.
+The rate is scaled only while the optimizer steps. Schedules, scripts, their closures and hooks, and
+checkpoints see their own value, so the factor applies exactly once however the rate is computed.
+The same holds for the beta2 that goes with a gain.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+from atoll.model import remote
 from atoll.model.optimizers import averages_squares, is_normalized, parts_of, state_of
 from atoll.rounds.course.settings import Adjustable, Settings
 
@@ -19,6 +20,10 @@ if TYPE_CHECKING:
 
     import torch
 
+    from atoll.rounds.course.job_rate import JobRate
+
+_DERIVED = 0.2
+"""A step changes a rate by less than this part if it computes it from the one before."""
 _MOST_BETA2 = 0.99
 """A longer average gained nothing more, and would follow a rising gradient too slowly."""
 _RAMP_STEPS = 100
@@ -47,11 +52,13 @@ class RateScale(Adjustable):
         """`acts` is false if another peer of this process scales the same optimizer."""
         self._is_possible = all(map(_can_scale, parts_of(inner)))
         self._acts = acts and self._is_possible
-        self._unhooked: list[tuple[torch.optim.Optimizer, Callable[..., None]]] = []
+        self._unhooked: list[tuple[torch.optim.Optimizer, Callable[..., Any]]] = []
+        self._hooked: list[tuple[Any, int, int]] = []  # with the hooks' ids
+        self._job: JobRate | None = None
         self._add(inner, has_gain=True)
         self._scale = 1.0
         self._gain: float | None = None
-        self._own: list[tuple[dict[str, Any], str, Any]] = []
+        self._own: list[tuple[dict[str, Any], str, Any, Any]] = []  # with the scaled value
         self._ramped: dict[int, int] = {}  # the steps taken so far, by the optimizer's id
 
     def include(self, other: torch.optim.Optimizer) -> None:
@@ -59,7 +66,7 @@ class RateScale(Adjustable):
         self._add(other, has_gain=is_normalized(other))
 
     def _add(self, optimizer: torch.optim.Optimizer, *, has_gain: bool) -> None:
-        hook = partial(self._apply, has_gain=has_gain, has_beta2=averages_squares(optimizer))
+        hook = partial(self._before_step, has_gain=has_gain, has_beta2=averages_squares(optimizer))
         if self._acts:
             self._unhooked += [(one, hook) for one in parts_of(optimizer) if _can_scale(one)]
 
@@ -75,7 +82,7 @@ class RateScale(Adjustable):
 
     def release(self) -> None:
         """Leaves the optimizers' steps as they would be without a method."""
-        self._scale, self._gain, self._ramped = 1.0, None, {}
+        self._scale, self._gain, self._ramped, self._job = 1.0, None, {}, None
 
     def ramp_fresh(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Begins a ramp for those that have no moments, neither now nor at their next step."""
@@ -84,20 +91,64 @@ class RateScale(Adjustable):
             self._ramped |= dict.fromkeys(map(id, fresh), 0)
             self._hook()
 
+    def follow(self, job: JobRate) -> None:
+        """Steps with the job's rates whenever they overrule the script's."""
+        self._job = job
+        self._hook()
+
     def _hook(self) -> None:
-        while ((self._scale, self._gain or 1) != (1, 1) or self._ramped) and self._unhooked:
+        is_needed = (self._scale, self._gain or 1) != (1, 1) or bool(self._ramped)
+        while (is_needed or (self._job is not None and self._job.may_overrule)) and self._unhooked:
             optimizer, hook = self._unhooked.pop()
-            optimizer.register_step_pre_hook(hook)
-            optimizer.register_step_post_hook(self._restore)
+            before = optimizer.register_step_pre_hook(hook)
+            after = optimizer.register_step_post_hook(self._restore)
+            self._hooked.append((optimizer, before.id, after.id))
+        self.after_step()
+
+    def after_step(self) -> None:
+        """Keeps the script's hooks outside of these."""
+        for optimizer, last, first in self._hooked:
+            optimizer._optimizer_step_pre_hooks.move_to_end(last)
+            optimizer._optimizer_step_post_hooks.move_to_end(first, last=False)
+
+    def _before_step(
+        self,
+        optimizer: torch.optim.Optimizer,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        has_gain: bool,
+        has_beta2: bool,
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        # A hook that the script has only just added would get the scaled rate.
+        hooks = optimizer._optimizer_step_pre_hooks
+        if getattr(next(reversed(hooks.values())), "func", None) != self._before_step:
+            return None
+        gain = (self._gain or 1.0) if has_gain else 1.0
+        apply = partial(self._apply, optimizer, gain, has_beta2, self._count_ramp(optimizer))
+        apply()
+        closure: Any = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        if not callable(closure) or remote.is_remote(optimizer):
+            return None
+
+        @wraps(closure, updated=())
+        def with_own_values(*arguments: Any, **options: Any) -> Any:
+            self._restore()
+            result = closure(*arguments, **options)
+            apply()
+            return result
+
+        if "closure" in kwargs:
+            return args, {**kwargs, "closure": with_own_values}
+        return (args[0], with_own_values, *args[2:]), kwargs
 
     def _apply(
-        self, optimizer: torch.optim.Optimizer, *_: object, has_gain: bool, has_beta2: bool
+        self, optimizer: torch.optim.Optimizer, gain: float, has_beta2: bool, ramp_step: int
     ) -> None:
         self._restore()  # A step may have raised, or may call its base class's.
-        gain = (self._gain or 1.0) if has_gain else 1.0
-        ramp_step = self._count_ramp(optimizer)
         for group in optimizer.param_groups:
-            values = {"lr": group["lr"] * (self._scale * gain)}
+            rate = group["lr"] if self._job is None else self._job.rate_for(group)
+            values = {"lr": rate * (self._scale * gain)}
             if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
                 values["weight_decay"] = group["weight_decay"] * (1 / gain)
             match group.get("betas"):
@@ -106,7 +157,7 @@ class RateScale(Adjustable):
                     if ramp_step:
                         values["lr"] *= 1 - float(beta1) ** ramp_step
             for key, value in values.items():
-                self._own.append((group, key, group[key]))
+                self._own.append((group, key, group[key], value))
                 group[key] = value
 
     def _count_ramp(self, optimizer: torch.optim.Optimizer) -> int:
@@ -119,5 +170,14 @@ class RateScale(Adjustable):
 
     def _restore(self, *_: object) -> None:
         while self._own:
-            group, key, value = self._own.pop()
-            group[key] = value
+            group, key, own, scaled = self._own.pop()
+            group[key] = own if group[key] is scaled else _unscaled(group[key], own, scaled)
+
+
+def _unscaled(new: Any, own: Any, scaled: Any) -> Any:
+    """Returns the script's value after the optimizer's own `step` has replaced a scaled one. A
+    value close to the scaled one was computed from it, and would be scaled again in every step."""
+    if isinstance(new, tuple | list):
+        return type(new)(map(_unscaled, new, own, scaled))
+    is_derived = abs(new - scaled) < min(abs(new - own), _DERIVED * abs(scaled))
+    return new * (own / scaled) if is_derived else new

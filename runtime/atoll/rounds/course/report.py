@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field
 
 from atoll.membership.steering import Order, orders_from
 from atoll.rounds.course.settings import Settings
@@ -30,6 +30,25 @@ class Timing:
     """What it has sent to joiners since its last report."""
 
 
+@dataclass(frozen=True, slots=True)
+class Rates:
+    """The inner learning rates that an island's script has set in a round.
+
+    Attributes:
+        steps: All steps that its process has taken.
+        low, high: The range of the largest group's rate.
+        top: The highest rate that it knows the job to have had, or to be made for.
+        last: The rate of each group at the end.
+    """
+
+    island: str
+    steps: int
+    low: float
+    high: float
+    top: float
+    last: tuple[float, ...]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundReport:
     """All processes of an island must send the same report.
@@ -46,6 +65,7 @@ class RoundReport:
     changes: Settings = field(default_factory=dict)
     timing: Timing | None = None
     orders: tuple[Order, ...] = ()
+    rates: Rates | None = None
 
 
 def appended(memo: bytes, report: RoundReport) -> bytes:
@@ -53,7 +73,14 @@ def appended(memo: bytes, report: RoundReport) -> bytes:
     timing = report.timing and [getattr(report.timing, name) for name in Timing.__slots__]
     while timing and len(timing) > 4 and not timing[-1]:  # Older versions know four fields.
         timing.pop()
-    fields = [[*report.work], [*report.goal], report.changes, timing, *map(asdict, report.orders)]
+    fields: list[object] = [
+        [*report.work],
+        [*report.goal],
+        report.changes,
+        timing,
+        *map(asdict, report.orders),
+    ]
+    fields += [astuple(report.rates)] if report.rates else []
     body = json.dumps(fields, separators=(",", ":")).encode()
     return memo + body + len(body).to_bytes(2, "little") + _MARK
 
@@ -66,12 +93,14 @@ def split(memo: bytes) -> tuple[bytes, RoundReport | None]:
     begin = max(0, end - int.from_bytes(memo[end : end + 2], "little"))
     try:
         work, goal, changes, timing, *orders = json.loads(memo[begin:end])
+        rates = orders.pop() if orders and isinstance(orders[-1], list) else None
         return memo[:begin], RoundReport(
             work=Work(*map(int, work)),
             goal=Work(*map(int, goal)),
             changes=dict(changes),
             orders=orders_from(orders),
             timing=Timing(*timing) if timing else None,
+            rates=Rates(*rates[:5], tuple(rates[5])) if rates else None,  # type: ignore[call-arg]
         )
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, IndexError):
         return memo, None

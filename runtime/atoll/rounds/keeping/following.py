@@ -1,73 +1,165 @@
-"""Moves the learning-rate schedules in `keep=` along with the job's steps.
+"""Moves the learning-rate schedules that count steps along with the job, kept or not.
 
 A slow island takes fewer steps than the job, and would otherwise still train at a high rate when
-the others have annealed theirs.
+the others have annealed theirs. A run that is given in passes, samples or tokens takes fewer steps
+with more islands, so a schedule that was made for the whole run follows the part that is done.
 
 Thread: the user's, between two steps.
 """
 
 from __future__ import annotations
 
-import math
-import warnings
-from collections.abc import Mapping
-from typing import Any
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from weakref import ref
 
-import torch
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import OneCycleLR
+
+from atoll.rounds.keeping import schedules
+from atoll.rounds.keeping.schedules import count_of
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll.rounds.course.pilot import Pilot
+
+logger = logging.getLogger(__name__)
 
 _STEPS_OBSERVED = 2
-"""A schedule follows the job once it has advanced with this many steps in a row. One that the
-script advances once a round or a pass is left alone."""
+"""A schedule follows the job once it has advanced with this many steps in a row, and until it has
+rested for longer. One that the script advances once a round or a pass is left alone."""
+_FIRST_STEPS = 5
+"""A schedule that has followed from these steps on has been running since the job began."""
+_SAME_LENGTH = 0.02
+"""Two lengths are the same within this part, plus a step for each pass's last batch."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Followed:
+    """A schedule. `lag` is the job's steps minus its count, and None unless it follows."""
+
+    schedule: Any
+    is_kept: bool
+    count: int | None = None
+    advances: int = 0
+    rests: int = 0
+    lag: int | None = None
+    length: int = 0
+    """Its steps, if it was made for the whole run."""
+    is_stretched: bool = False
 
 
 class FollowingSchedules:
     """Advances the schedules that count inner steps, when they are behind the job."""
 
-    def __init__(self, keep: Mapping[str, object]) -> None:
-        self._counts: dict[Any, list[int]] = {one: [] for one in schedules_in(keep)}
-        self._lag: dict[Any, int] = {}
+    def __init__(
+        self, keep: Mapping[str, object], optimizers: Sequence[torch.optim.Optimizer], pilot: Pilot
+    ) -> None:
+        self._optimizers, self._pilot = optimizers, pilot
+        kept = schedules.schedules_in(keep)
+        self._followed = [_Followed(schedule=one, is_kept=True) for one in kept]
+        self._left_alone: list[object] = []
+        self._missed = 0  # the job's steps before this process's first
+
+    def leave_alone(self, schedule: object) -> None:
+        """Names a schedule that a trainer's callback moves. Call it before the first step."""
+        self._left_alone.append(schedule)
 
     def after_step(self, own_steps: int) -> None:
         """Notes the schedules' counts when this process has taken `own_steps` steps."""
-        for schedule, counts in self._counts.items():
-            counts[:] = *counts[-_STEPS_OBSERVED:], count_of(schedule) - own_steps
-            if len(counts) > _STEPS_OBSERVED and len(set(counts)) == 1:
-                # A script may advance its schedule after `outer.step()`, one step later.
-                self._lag.setdefault(schedule, int(counts[0] != 0))
+        if own_steps == 1:
+            self._begin()
+        for one in self._followed:
+            before, one.count = one.count, count_of(one.schedule)
+            has_advanced = before is not None and one.count == before + 1
+            one.advances, one.rests = (one.advances + 1, 0) if has_advanced else (0, one.rests + 1)
+            if one.rests > _STEPS_OBSERVED:
+                one.lag = None
+            elif one.lag is None and one.advances == _STEPS_OBSERVED:
+                one.lag = self._lag_of(one, own_steps)
+                if own_steps <= _FIRST_STEPS:
+                    one.length = self._length_in_run(one.schedule)
+            if one.length and has_advanced:
+                self._stretch(one)
 
     def advance_to(self, steps: int) -> None:
-        """Steps every schedule that follows the job until it has counted `steps`."""
-        for schedule, lag in self._lag.items():
-            last = getattr(schedule, "total_steps", math.inf) - 1  # OneCycleLR raises beyond it.
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
-                for _ in range(int(min(steps - lag, last)) - count_of(schedule)):
-                    schedule.step()
+        """Steps every schedule that follows the job until it is at the job's `steps`."""
+        for one in self._followed:
+            if one.lag is not None and not (one.rests or one.is_stretched):
+                schedules.step_to(one.schedule, steps - one.lag)
+                one.count = count_of(one.schedule)
+
+    def _begin(self) -> None:
+        self._missed = self._pilot.position.steps - 1
+        known = [one.schedule for one in self._followed] + self._left_alone
+        taken = {id(getattr(one, "optimizer", None)) for one in known}
+        unknown = [
+            optimizer
+            for optimizer in self._optimizers
+            if id(optimizer) not in taken and any("initial_lr" in g for g in optimizer.param_groups)
+        ]
+        found = filter(schedules.counts_steps, schedules.schedules_of(unknown) if unknown else ())
+        self._followed += [_Followed(schedule=one, is_kept=False) for one in found]
+        for one in self._followed:
+            for part in schedules.with_parts(one.schedule):
+                if isinstance(part, OneCycleLR):
+                    part.optimizer.register_step_pre_hook(partial(_hold_at_end, ref(part)))
+
+    def _lag_of(self, one: _Followed, own_steps: int) -> int:
+        count = count_of(one.schedule)
+        if own_steps > _FIRST_STEPS:  # The script has begun to step it in mid-run.
+            return self._pilot.position.steps - count
+        lag = self._missed + own_steps - count
+        # A joiner's copy may be two rounds old. A script may also advance its schedule after
+        # `outer.step()`, one step later.
+        is_recent = one.is_kept and lag <= 2 * self._pilot.course.pace.steps + 1
+        return int(count != own_steps) if is_recent else lag
+
+    def _length_in_run(self, schedule: Any) -> int:
+        """Returns a schedule's steps if they are the whole run's for some number of islands."""
+        pilot, length = self._pilot, schedules.length_of(schedule)
+        if not length or not (alone := pilot.steps_alone()):
+            return 0
+        if pilot.has_one_loop:
+            islands = max(1, round(alone / length))
+            fits = islands <= max(1, pilot.islands) and abs(
+                alone / islands - length
+            ) <= self._slack(length)
+            return length if fits else 0
+        alone /= pilot.passes or 1
+        passes = round(length / alone)
+        if pilot.islands > 1 and passes and abs(passes * alone - length) <= passes:
+            logger.warning(
+                "%s lasts %d steps: %d passes of one island, but %d passes of these %d. If it is "
+                "meant for %d, give one session.batches epochs=%d, and it ends with the job",
+                *(type(schedule).__name__, length, passes, passes * pilot.islands, pilot.islands),
+                *(passes, passes),
+            )
+        return 0
+
+    def _slack(self, length: int) -> float:
+        return _SAME_LENGTH * length + min(self._pilot.passes, length / 8) + 2
+
+    def _stretch(self, one: _Followed) -> None:
+        """Puts a schedule at the part of the run that is done, once its steps have left that."""
+        if not self._pilot.has_one_loop:  # The first loop was not the whole run.
+            one.length, one.is_stretched, one.lag, one.advances = 0, False, None, 0
+            return
+        due, count = round(self._pilot.position.fraction * one.length), count_of(one.schedule)
+        one.is_stretched |= abs(due - count) > self._slack(one.length)
+        if one.is_stretched:
+            if due < count:
+                schedules.jump_to(one.schedule, due)
+            schedules.step_to(one.schedule, due)
+            one.count = count_of(one.schedule)
 
 
-def schedules_in(keep: Mapping[str, object]) -> list[LRScheduler]:
-    """Returns the kept schedules that count steps."""
-    # Accelerate wraps a schedule, and torchtitan holds several.
-    parts = (getattr(obj, "scheduler", obj) for obj in keep.values())
-    return [
-        one
-        for obj in parts
-        for one in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
-        if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
-    ]
-
-
-def count_of(schedule: Any) -> int:
-    """Returns a schedule's steps. ChainedScheduler leaves the counting to its parts."""
-    counting = schedule if hasattr(schedule, "last_epoch") else schedule._schedulers[0]
-    return int(counting.last_epoch)
-
-
-def rates_of(optimizer: torch.optim.Optimizer) -> list[float]:
-    return [float(group["lr"]) for group in optimizer.param_groups]
-
-
-def set_rates(optimizer: torch.optim.Optimizer, rates: list[float]) -> None:
-    for group, rate in zip(optimizer.param_groups, rates, strict=True):
-        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
+def _hold_at_end(weak: ref[OneCycleLR], *_: object) -> None:
+    """Runs before the optimizer's step. A job may take more steps than the script has foreseen, and
+    OneCycleLR would raise at the next one."""
+    if (schedule := weak()) is not None and schedule.last_epoch >= schedule.total_steps:
+        schedule.last_epoch = schedule.total_steps - 2
+        schedule.step()

@@ -94,6 +94,12 @@ class _Optimizer(_WithStateDict):
     def load(self, state: Any, stream: str | None) -> None:
         parameters, uncast = stepped_by(self._obj), state.pop(UNCAST, ())
         state.pop(POSITIONS, None)
+        if len(state.get("param_groups", ())) > len(self._obj.param_groups):
+            # The script adds the other groups in mid-run, and they begin without moments.
+            state["param_groups"] = state["param_groups"][: len(self._obj.param_groups)]
+            for index in [index for index in _by_parameter(state) if index >= len(parameters)]:
+                del state["state"][index]
+            uncast = [entry for entry in uncast if entry[0] < len(parameters)]
         for index, entries in _by_parameter(state).items():
             for key, value in entries.items():
                 if getattr(value, "shape", None) == local_of(parameters[index]).shape:

@@ -7,19 +7,14 @@ Thread: the user's.
 
 from __future__ import annotations
 
-import bisect
-import copy
-import gc
 import logging
 import math
-import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, SequentialLR
 
-from atoll.rounds.keeping.following import set_rates
+from atoll.rounds.keeping.schedules import count_of, jump_to, last_count_of, rates_at, schedules_of
 
 logger = logging.getLogger(__name__)
 
@@ -46,12 +41,12 @@ class UnkeptSchedule:
             return
         if self._counts:
             (schedule, before), *others = self._counts.items()
-            counts_steps = not others and schedule.last_epoch == before + 1
+            counts_steps = not others and count_of(schedule) == before + 1
             is_moved = counts_steps and self._move(schedule)
             self._finish(schedule, "was moved there" if is_moved else "begins anew")
             return
         if steps_of_job and any("initial_lr" in group for group in self._inner.param_groups):
-            self._counts = {one: getattr(one, "last_epoch", 0) for one in _find(self._inner)}
+            self._counts = {one: count_of(one) for one in schedules_of([self._inner])}
         self._missed = steps_of_job
         # There is nothing to do if no schedule exists or the script has resumed it.
         self._is_done = max(self._counts.values(), default=2) > 1
@@ -65,7 +60,7 @@ class UnkeptSchedule:
         (schedule,) = self._counts
 
         def fits(step: int) -> bool:
-            rates = _rates_at(schedule, step)
+            rates = rates_at(schedule, step)
             return rates is not None and all(map(math.isclose, rates, self._first_rates))
 
         # The state was copied before or after the loop stepped its schedule.
@@ -75,14 +70,9 @@ class UnkeptSchedule:
 
     def _move(self, schedule: Any) -> bool:
         """Adds the missed steps to the schedule. Returns False if its rates there are unknown."""
-        step = schedule.last_epoch + self._missed
-        if (rates := _rates_at(schedule, step)) is None:
-            return False
-        part, own_step = _part_at(schedule, step)
-        schedule.last_epoch, part.last_epoch = step, own_step
-        schedule._last_lr = part._last_lr = rates
-        set_rates(self._inner, rates)
-        return True
+        return jump_to(
+            schedule, int(min(count_of(schedule) + self._missed, last_count_of(schedule)))
+        )
 
     def _finish(self, schedule: object, outcome: str) -> None:
         self._is_done = True
@@ -94,45 +84,3 @@ class UnkeptSchedule:
             outcome,
             self._advice,
         )
-
-
-def _find(inner: torch.optim.Optimizer) -> list[LRScheduler]:
-    """Searches the heap, because an optimizer has no reference to its schedules."""
-    schedules = [obj for obj in gc.get_objects() if issubclass(type(obj), LRScheduler)]
-    own = [obj for obj in schedules if getattr(obj, "optimizer", None) is inner]
-    parts = [part for one in own if type(one) is SequentialLR for part in one._schedulers]
-    return [one for one in own if one not in parts]
-
-
-def _part_at(schedule: Any, step: int) -> tuple[Any, int]:
-    """Returns the schedule that sets the rates at a step, and its own count there."""
-    if type(schedule) is not SequentialLR:
-        return schedule, step
-    index = bisect.bisect_right(schedule._milestones, step)
-    return schedule._schedulers[index], step - [0, *schedule._milestones][index]
-
-
-def _rates_at(schedule: Any, step: int) -> list[float] | None:
-    """Returns None for a subclass or a function that may add the job's steps to its own count."""
-    part, step = _part_at(schedule, step)
-    kind, probe = type(part), copy.copy(part)
-    probe.last_epoch = step
-    if "_get_closed_form_lr" in vars(kind):
-        return [float(rate) for rate in probe._get_closed_form_lr()]
-    if kind is LambdaLR and all(map(_counts_from_zero, part.lr_lambdas)):
-        factors = (function(step) for function in part.lr_lambdas)
-        return [float(base * factor) for base, factor in zip(part.base_lrs, factors, strict=True)]
-    if kind is OneCycleLR and step <= part.total_steps:
-        probe.cycle_momentum = False  # It would write the momentum to the optimizer.
-        with warnings.catch_warnings(action="ignore"):
-            return [float(rate) for rate in probe.get_lr()]
-    return None
-
-
-def _counts_from_zero(function: Callable[[int], float]) -> bool:
-    """Returns whether a factor is one of transformers', or a warm-up that has not begun."""
-    module = getattr(getattr(function, "func", function), "__module__", "")
-    if module == "transformers.optimization":
-        return True
-    first, second = function(0), function(1)
-    return 0 <= first < second and first <= 0.501 * second

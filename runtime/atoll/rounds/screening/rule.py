@@ -3,7 +3,8 @@
 A Delta is an outlier if it is far larger than the other islands' in the same exchange, and also far
 larger than its island's own recent ones. The first condition excuses whatever changes for all: a
 warm-up, a longer round, new data. The second excuses whatever is usual for a site, and tells which
-of two islands has changed. Learning rates play no part, because a wrong rate is one of the faults.
+of two islands has changed. Islands meet a warm restart or a newly unfrozen layer in different
+rounds, so the recent ones are scaled to the steps and to the learning rate of this one.
 
 Every member sends a `Size` with its Delta. `outliers` reads nothing else and uses no math library,
 so all members decide alike, joiners included, and the shared state needs no history.
@@ -43,7 +44,7 @@ class Size:
         norm: The norm over all of the island's processes. An island that does not contribute
             repeats its last one.
         steps: The inner steps behind it.
-        usual: The island's largest recent norm, scaled to `steps`.
+        usual: The island's largest recent norm, scaled to `steps` and to its rate.
         peak: The largest accepted norm of any island that this one knows of.
         tolerance: By what factor the norm may exceed the others'. Infinity turns the rule off.
     """
@@ -124,21 +125,22 @@ class History:
         """`ratio` is the tolerance among islands whose norms are steadily equal; 0 accepts all."""
         self._ratio = ratio or math.inf
         self._sizes: deque[Size] = deque(maxlen=_KEPT_SIZES)
+        self._reaches: deque[float] = deque(maxlen=_KEPT_SIZES)
         self._log_ratios: deque[float] = deque(maxlen=_KEPT_RATIOS)
         self._peak = 0.0
-        self._last = (0.0, 0)
+        self._last = (0.0, 0, 0.0)
 
     def recall(self, peak: float) -> None:
         """Learns of an accepted norm from before this history began."""
         self._peak = max(self._peak, peak)
 
-    def size_of(self, norm: float, steps: int) -> Size:
-        """Returns what to send with a Delta."""
-        self._last = (norm, steps)
+    def size_of(self, norm: float, steps: int, reach: float = 0.0) -> Size:
+        """Returns what to send with a Delta. `reach` is how far the rate let one step go."""
+        self._last = (norm, steps, reach)
         return Size(
             norm=norm,
             steps=steps,
-            usual=max((size.after(steps) for size in self._sizes), default=0.0),
+            usual=self._usual(norm, steps, reach),
             peak=self._peak,
             tolerance=self._ratio * self._widening(),
             is_new=len(self._sizes) < NEW_EXCHANGES,
@@ -163,6 +165,16 @@ class History:
             if own.norm > max(own.usual, own.tolerance * expected) and not own.is_new:
                 return  # otherwise a fault that grows slowly would raise its own limit
         self._sizes.append(own)
+        self._reaches.append(self._last[2])
+
+    def _usual(self, norm: float, steps: int, reach: float) -> float:
+        norms = [size.after(steps) for size in self._sizes]
+        if not norms or reach <= (highest := max(self._reaches)):
+            return max(norms, default=0.0)
+        if not highest:  # Steps at a rate of 0 say nothing about this one.
+            return max(*norms, norm if math.isfinite(norm) else 0.0)
+        # The one with the highest rate is the least dominated by what earlier rounds left over.
+        return max(*norms, norms[self._reaches.index(highest)] * reach / highest)
 
     def _widening(self) -> float:
         """Returns the ratio to the others that lies three standard deviations above its mean."""

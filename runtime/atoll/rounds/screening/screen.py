@@ -80,7 +80,7 @@ class Screen:
             staged.leave_out()
         if staged.weight > 0:
             sample = self._sample(staged)
-            size = history.size_of(math.sqrt(square), len(staged.steps))
+            size = history.size_of(math.sqrt(square), len(staged.steps), staged.reach)
         else:
             size = history.idle()
         staged.size, staged.memo = size, size.packed() + staged.memo

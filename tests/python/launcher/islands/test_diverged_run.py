@@ -43,6 +43,8 @@ def test_the_last_line_of_a_diverged_run_takes_it_back(first_bad, tmp_path):
     assert stored_in(done.stdout, is_last_line=True)[0] == 19
     last = done.stderr.splitlines()[-1]
     assert f"DIVERGED. The loss jumped in round {first_bad} " in last
+    assert "The last good checkpoint is of round 10." in last
+    assert "--to model --round 10\n" in done.stdout
     back = atoll(*shlex.split(last.rpartition(": atoll ")[2]))
     assert "will resume from round 10;" in back.stdout, back.stderr
 
@@ -57,3 +59,47 @@ def test_the_last_line_of_a_diverged_run_takes_it_back(first_bad, tmp_path):
 def test_other_runs_succeed(bad, tmp_path):
     done = run(tmp_path, *bad)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+REAL = """
+import sys, torch, atoll
+torch.manual_seed(0)
+X = torch.randn(4000, 8)
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+inner = torch.optim.Adam(model.parameters(), lr=0.01)
+with atoll.join() as session:
+    outer = atoll.Auto(session, model, inner, sync_every=5)
+    for x in session.batches(X, batch_size=8, steps=100):
+        inner.param_groups[0]["lr"] = 30 if outer.position.steps >= int(sys.argv[1]) else 0.01
+        loss = (model(x) - x[:, :1].sin()).square().mean()
+        loss.backward()
+        inner.step()
+        inner.zero_grad()
+        if sys.argv[2] == "calls":
+            outer.step(loss)
+"""
+
+
+def run_real(folder, *arguments):
+    (folder / "train.py").write_text(REAL)
+    words = ["run", "--standalone", "--plain", "--islands=2", "train.py", *arguments]
+    env = {**os.environ, "ATOLL_CHECKPOINT_URL": str(folder / "model")}
+    return forked.run(["-m", "atoll_launcher", *words], cwd=folder, env=env)
+
+
+@pytest.mark.parametrize(
+    ("bad_from", "text"),
+    [("0", "No good checkpoint is stored"), ("95", "The last good checkpoint is of round 10.")],
+)
+def test_a_rate_that_is_too_high_at_the_start_or_in_the_last_round_fails(bad_from, text, tmp_path):
+    done = run_real(tmp_path, bad_from, "calls")
+    assert done.returncode == 9, done.stdout + done.stderr
+    assert text in done.stderr.splitlines()[-1]
+    assert ("to export" in done.stdout) == (bad_from != "0")
+
+
+def test_a_loop_without_outer_step_is_stopped_and_not_restarted(tmp_path):
+    done = run_real(tmp_path, "999", "forgets")
+    assert done.returncode == 5, done.stdout + done.stderr
+    assert "has not called outer.step()" in done.stderr.splitlines()[-1]
+    assert "restarting" not in done.stdout
