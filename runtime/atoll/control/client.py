@@ -141,7 +141,7 @@ class ControlClient:
         self._connect_timeout_s = connect_timeout_s
         self._on_op_ended = on_op_ended
         self._on_fence_over = on_fence_over
-        self._new_machine = lambda: PeerMachine(
+        self._new_machine: Callable[[], PeerMachine] = lambda: PeerMachine(
             peer=peer_id(secrets.token_bytes(16), processes=processes or shards, groups=shards),
             island=island,
             shard=shard,
@@ -436,7 +436,7 @@ class ControlClient:
             ended=ended,
             is_listening=machine.listening,
             is_settled=machine.is_settled,
-            exiled=machine.exile and machine.exile.error,
+            exiled=machine.exile.error if machine.exile else None,
             last_step=machine.exile.last_step if machine.exile else 0,
             was_cut_off=machine.was_cut_off,
             draining=machine.draining,

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from atoll.replicas.exchange import Totals
     from atoll.replicas.parallel import FaultTolerantDDP
+    from atoll.state.holders import HolderTracker
     from atoll.state.manifest import Manifest
 
 logger = logging.getLogger(__name__)
@@ -234,7 +235,7 @@ class FaultTolerantOptimizer:
         the job's step."""
         session, exchange = self._session, self._exchange
         exchange.serve = lambda: None
-        self._tracker = session.enter(self._state, self._steps)
+        self._tracker: HolderTracker = session.enter(self._state, self._steps)
         joiner = Joiner(self._tracker, exchange, self, timeout_s=session.comeback.timeout_s)
         self._joiner = joiner
         try:
@@ -259,6 +260,7 @@ class FaultTolerantOptimizer:
             if not self._session.comeback.may_come_back(loss):
                 raise
             self._drop_step()
+            self._unkept.before_outage(self._job.round)
             self._session.comeback.come_back(loss, self._join)
             self._session.step_over(self._session.view.epoch)
             self._reducer.begin_training(self.inner, lambda: bool(self._tracker.missing))

@@ -26,7 +26,8 @@ class Draws:
     def __init__(self) -> None:
         self.are_apart = False
         """Whether training draws from the island's stream."""
-        self._name, self._round = "", int
+        self._name = ""
+        self._round: Callable[[], int] = int
         self._base: Saved | None = None
         self._own: Saved | None = None
         self._is_inside = self._has_entered = False

@@ -104,7 +104,7 @@ class Session(Connection):
             settings, sibling, steps=lambda: 0 if self._method is None else self._method.steps_taken
         )
         self._data = DataCalls(self, leave=self._leave, announce=self._announce)
-        self.comeback = Comeback(self, self._client, self._begin_anew)
+        self.comeback: Comeback = Comeback(self, self._client, self._begin_anew)
         """Takes this process back into the job after an outage. Used by training methods."""
         self._ending = Ending(settings, self.island, self._client, self.comeback.is_under_way)
         self._checkpoints = IslandCheckpoints(

@@ -47,10 +47,11 @@ def test_it_has_the_bits_of_the_job(islands, batch):
     assert digests.items() <= job.results[islands[0]][0].items()
 
 
-def test_each_sample_is_used_once(tmp_path):
+def test_each_sample_is_used_once_and_a_schedule_of_the_loop_follows_the_job(tmp_path):
     def work(session):
         model, outages = Model(), {4}
         inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
+        schedule = torch.optim.lr_scheduler.LambdaLR(inner, lambda step: 1 / (1 + step))
         ddp = atoll.FaultTolerantDDP(session, model)
         optimizer = atoll.FaultTolerantOptimizer(ddp, inner)
         for x in session.batches(torch.arange(200 * 24.0).view(200, 24), batch_size=2, epochs=1):
@@ -59,6 +60,7 @@ def test_each_sample_is_used_once(tmp_path):
             ddp(x.sin()).square().mean().backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
+            schedule.step()
         return state_digest(model, inner), session.comeback.count
 
     with ReplicaJob(2, {"metrics_port": -1, "log_dir": tmp_path}) as job:

@@ -28,12 +28,13 @@ class UnkeptSchedule:
         self, inner: torch.optim.Optimizer, keep: Mapping[str, object], advice: str = _KEEP_IT
     ) -> None:
         self._inner, self._advice = inner, advice
-        self._is_done = any(
+        self._is_done = self._is_kept = any(
             hasattr(obj, "get_last_lr") or hasattr(obj, "schedulers") for obj in keep.values()
         )
         self._first_rates = [float(group.get("lr") or 0) for group in inner.param_groups]
         self._counts: dict[Any, int] = {}
         self._missed = 0
+        self._interrupted: list[Any] = []
 
     def after_step(self, steps_of_job: int) -> None:
         """Runs after each of the first two steps. `steps_of_job` counts the job's earlier steps."""
@@ -54,6 +55,9 @@ class UnkeptSchedule:
     def before_step(self, steps_of_job: int) -> None:
         """Replaces `after_step` where the optimizer has received the job's rates. If the schedule
         arrives at those by counting the job's steps, already the first step has the right ones."""
+        while self._interrupted:
+            schedule = self._interrupted.pop()
+            jump_to(schedule, int(min(steps_of_job, last_count_of(schedule))))
         self.after_step(steps_of_job)
         if self._is_done or list(self._counts.values()) != [0]:
             return
@@ -67,6 +71,11 @@ class UnkeptSchedule:
         if (fits(steps_of_job - 1) or fits(steps_of_job)) and not fits(0):
             self._move(schedule)
             self._finish(schedule, "was moved there")
+
+    def before_outage(self, steps_of_job: int) -> None:
+        """Finds the schedules that have counted the job's steps, for `before_step` to move."""
+        schedules = () if self._is_kept or steps_of_job <= 2 else schedules_of([self._inner])
+        self._interrupted += [one for one in schedules if abs(count_of(one) - steps_of_job) <= 1]
 
     def _move(self, schedule: Any) -> bool:
         """Adds the missed steps to the schedule. Returns False if its rates there are unknown."""

@@ -193,7 +193,7 @@ class _Gradients:
     def _hook(self, tensor: Any) -> Any:
         if local_of(tensor) is not tensor:  # FSDP2 runs only the hooks that follow its addition.
             return tensor.register_post_accumulate_grad_hook(self._after_sharded_backward)
-        return tensor.register_hook(lambda _: self._before_backward(tensor))
+        return tensor.register_hook(lambda _: self._before_backward(tensor))  # type: ignore[no-untyped-call]
 
     def _before_backward(self, tensor: torch.Tensor) -> None:
         if not torch.compiler.is_compiling():
