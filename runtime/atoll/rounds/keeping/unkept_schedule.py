@@ -14,7 +14,14 @@ from typing import Any
 
 import torch
 
-from atoll.rounds.keeping.schedules import count_of, jump_to, last_count_of, rates_at, schedules_of
+from atoll.rounds.keeping.schedules import (
+    count_of,
+    jump_to,
+    last_count_of,
+    rates_at,
+    schedules_of,
+    step_to,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +64,8 @@ class UnkeptSchedule:
         arrives at those by counting the job's steps, already the first step has the right ones."""
         while self._interrupted:
             schedule = self._interrupted.pop()
-            jump_to(schedule, int(min(steps_of_job, last_count_of(schedule))))
+            if not jump_to(schedule, int(min(steps_of_job, last_count_of(schedule)))):
+                step_to(schedule, steps_of_job)
         self.after_step(steps_of_job)
         if self._is_done or list(self._counts.values()) != [0]:
             return
