@@ -138,6 +138,24 @@ def is_one_bucket(numbers, size):
     return len((numbers // size).unique()) == 1
 
 
+@script(trainer="Lightning", holds="workers see each epoch's change")
+def changing_data(run):
+    """A hook changes the data set between epochs, with workers"""
+    task, model, is_current = regression(), mlp(), []
+    data = Staged(task.train)
+
+    class Module(lightning_module(run, model)):
+        def on_train_epoch_start(self):
+            data.stage = self.current_epoch
+
+        def training_step(self, batch, _):
+            is_current.append(batch[2].eq(self.current_epoch).all())
+            return super().training_step(batch, _)
+
+    fit(run, Module(), DataLoader(data, run.batch, shuffle=True, num_workers=1), max_epochs=4)
+    return model, task.loss(model), all(is_current)
+
+
 @script(holds="workers see each epoch's change, and augment differently")
 def augmenting_workers(run):
     """Workers that augment in their collate function"""
@@ -172,7 +190,7 @@ def buckets(run):
 
 @script(lines='`loader={"batch_sampler": ...}`')
 def own_batches(run):
-    """The same batch sampler in a plain loop"""
+    """A random batch sampler whose passes differ in length"""
     task, model, sampler = regression(), mlp(), Budgeted(768, run.batch)
     run.begin(model, adamw(model))
     for _ in range(4):

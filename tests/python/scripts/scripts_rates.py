@@ -25,6 +25,12 @@ def scheduled(run, make):
     return model, task.loss(model)
 
 
+@script(lines="the schedule in `keep=`")
+def one_cycle(run):
+    """`OneCycleLR`, which raises beyond its last step"""
+    return scheduled(run, lambda inner: lr_scheduler.OneCycleLR(inner, 2e-2, STEPS))
+
+
 @script(lines="the schedule in `keep=`", ends_alike=False)
 def warm_restarts(run):
     """A cosine with warm restarts"""
