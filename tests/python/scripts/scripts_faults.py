@@ -1,9 +1,9 @@
 """Scripts that cannot work as they are."""
 
-from script_run import mlp, regression, script
+from script_run import adamw, mlp, regression, script
 from scripts_loaders import fit, lightning_module
 from scripts_weights import constrained
-from torch.nn.functional import normalize
+from torch.nn.functional import mse_loss, normalize
 from torch.utils.data import DataLoader, Subset
 
 
@@ -23,6 +23,15 @@ def growing_data(run):
     fit(run, Module(), DataLoader(data, run.batch, shuffle=True), max_epochs=2)
 
 
+def train(run, model, inner, step=None):
+    run.kills = False
+    task = regression()
+    run.begin(model, inner)
+    for x, y in run.batches(task.train, epochs=3):
+        (step or run.descend)(mse_loss(model(x), y))
+    return model, task.loss(model)
+
+
 @script(
     says=r"changes 0.weight after the optimizer's step.* project=",
     fails=False,
@@ -34,3 +43,32 @@ def unnamed_norm(run):
     weight = model[0].weight
     constrained(run, regression(), model, lambda: weight.copy_(normalize(weight)), is_passed=False)
     return model, 0
+
+
+@script(says=r"LoopError.* outer.step\(\)", lines="the missing call")
+def no_outer_step(run):
+    """A loop without `outer.step()`"""
+
+    def step(loss):
+        loss.backward()
+        inner.step()
+        inner.zero_grad()
+
+    model = mlp()
+    return train(run, model, inner := adamw(model), step)
+
+
+@script(says=r"inner.lr is \S+ in this script, and \S+ in the job", lines="both rates")
+def other_rate(run):
+    """One site has 100 times the rate"""
+    model = mlp()
+    return train(run, model, adamw(model, 1e-1 if run.island == "island-1" else 1e-3))
+
+
+@script(
+    says=r"0.weight is \[24, 8\] here and \[32, 8\] in the job", lines="the tensor and both shapes"
+)
+def other_model(run):
+    """One site builds another model"""
+    model = mlp(8, 24 if run.island == "island-1" else 32, 4)
+    return train(run, model, adamw(model))

@@ -188,9 +188,24 @@ def buckets(run):
     return model, task.loss(model), all(is_whole)
 
 
+@script(trainer="Lightning", holds="no batch mixes buckets")
+def token_budget(run):
+    """A random batch sampler whose passes differ in length"""
+    task, model, is_pure = regression(), mlp(), []
+
+    class Module(lightning_module(run, model)):
+        def training_step(self, batch, _):
+            is_pure.append(is_one_bucket(batch[-1], 64))
+            return super().training_step(batch, _)
+
+    loader = DataLoader(task.train, batch_sampler=Budgeted(768, run.batch), num_workers=1)
+    fit(run, Module(), loader, max_epochs=4)
+    return model, task.loss(model), all(is_pure)
+
+
 @script(lines='`loader={"batch_sampler": ...}`')
 def own_batches(run):
-    """A random batch sampler whose passes differ in length"""
+    """The same batch sampler in a plain loop"""
     task, model, sampler = regression(), mlp(), Budgeted(768, run.batch)
     run.begin(model, adamw(model))
     for _ in range(4):
@@ -284,6 +299,17 @@ def distillation(run):
         for x, y in run.batches(task.train, epochs=3):
             run.descend(mse_loss(model(x), models[0](x).detach() if run.kills else y))
     return models, task.loss(models[1])
+
+
+@script(trainer="Lightning")
+def second_stage(run):
+    """The head first, and then all layers with a new trainer"""
+    task, model = regression(), mlp()
+    for run.kills in (False, True):
+        model[0].requires_grad_(run.kills)
+        loader = DataLoader(task.train, run.batch, shuffle=True)
+        fit(run, lightning_module(run, model)(), loader, max_epochs=1 + 2 * run.kills)
+    return model, task.loss(model)
 
 
 @script(trainer="Trainer")
