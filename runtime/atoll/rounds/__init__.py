@@ -15,7 +15,8 @@ The files, by topic:
     shared state   job_state, shared, outer_state, parity, past_steps
     checkpoints    saved_state, saved, resuming, relayout, keeping/
     data           shares, block_shares, roll_call, work
-    the model      layout, attached_model, frozen, vectors/, island/
+    the model      layout, attached_model, frozen, projected, shared_bounds, vectors/, island/
+    the script     inner_loop, oversight/
 
 This package is private, except for the names that the API reference lists.
 """

@@ -25,22 +25,16 @@ from atoll import errors
 from atoll.data import ledger as ledgers
 from atoll.model import remote
 from atoll.model.copies import WeightCopies
-from atoll.model.optimizers import others_in, parts_of, stepped_by
 from atoll.model.tensors import parameters_of
 from atoll.rounds import roll_call
 from atoll.rounds.course.helm import Helm
-from atoll.rounds.course.job_rate import JobRate
 from atoll.rounds.course.pilot import Pilot
-from atoll.rounds.course.row_momentum import RowMomentum
 from atoll.rounds.exchange import Exchanged, PendingOp, Staged
 from atoll.rounds.exchange_thread import Background, Inline
-from atoll.rounds.keeping.following import FollowingSchedules
-from atoll.rounds.keeping.inner_settings import InnerSettings
+from atoll.rounds.inner_loop import InnerLoop
 from atoll.rounds.options import check_options
-from atoll.rounds.oversight.loop import Oversight
 from atoll.rounds.parity import Guard
 from atoll.rounds.projected import ProjectedTheta
-from atoll.rounds.resuming import changed_on_resume
 from atoll.rounds.saved import SavedOuter
 from atoll.rounds.schedule import closes, fragment_of, round_of
 from atoll.rounds.screening.screen import Screen
@@ -120,7 +114,6 @@ class Rounds:
         self.stream = self.shared.stream
         self.tally = Tally(self.fragments, weights)
         self.guard = Guard(self.shared, parity_every)
-        self._optimizers: list[torch.optim.Optimizer] = []  # all that step the model
         self.pilot = Pilot(self.shared, self.tally, policy, self.shared.layout.fragments[0].device)
         self.screen = Screen(self.shared, exchange, self.tally)
         self._is_late = "overlap" in schedule.identity
@@ -156,28 +149,16 @@ class Rounds:
         self._finished_at = 0  # this process's steps at the last `finish`
         self._answer: Answer | None = None
         self._is_released = False
-        self.oversight: Oversight | None = None
         schedule.open(self)
 
     def join(self, resume_from: Mapping[str, Any] | None, keep: Mapping[str, object]) -> None:
         """Enters the view, loads the job's state into the model, and begins the first round."""
         shared, saved = self.shared, self.saved
         masters = self.copies.masters.outside if self.session.sibling.is_first else {}
-        exchanged = {*map(id, self.model.parameters())}
-        kept = others_in(keep, self.inner)
-        others = [one for one in kept if not exchanged.isdisjoint(map(id, stepped_by(one)))]
-        for other in others:
-            self.helm.rate.include(other)
-        if self.session.sibling.is_first:
-            self._optimizers = [part for one in (self.inner, *others) for part in parts_of(one)]
-            self._watch_edits()
-            RowMomentum(self._optimizers, self._islands_for_rows)
-        own_keep = keep if self.session.sibling.is_first else {}
-        self.following = FollowingSchedules(own_keep, self._optimizers, self.pilot)
-        self._rates = self.session.sibling.once(self._job_rate)
+        parts = self.session, shared, self.model, self.inner, keep
+        self.loop = InnerLoop(*parts, pilot=self.pilot, scale=self.helm.rate, copies=self.copies)
         saved.register_own_state(keep, self.inner, self.own_tensors, masters)
-        self._made = made = self.session.sibling.once(lambda: InnerSettings(self.inner, keep))
-        shared.inner_settings = made.described
+        shared.inner_settings = self.loop.made.described
         saved.first_settings = shared.course.plan_of(0).changed
         if resume_from is not None:
             saved.resume_from(resume_from)
@@ -188,9 +169,7 @@ class Rounds:
         self.reset_model()
         if self.session.restore_own(saved) and not saved.is_own_ahead:
             self.tally.restore(shared.round)
-        if shared.beginning is not None and self.session.sibling.is_first:
-            changed = changed_on_resume(shared.course, shared.round)
-            made.after_resume(shared.course.inner, changed, is_known=saved.knew_inner)
+        self.loop.after_restore(knew_inner=saved.knew_inner)
         self.session.sibling.once(self.copies.after_write)
         self.launched = first = shared.index
         self._room = DeviceRoom(
@@ -200,9 +179,7 @@ class Rounds:
             has_exchanged=lambda: self.launched != first or self.staged is not None,
         )
         self._begin_first_round()
-        shared.attached.begin(self.inner if self.session.sibling.is_first else None, keep, masters)
-        if self.session.sibling.is_first:
-            self.oversight = Oversight(shared, self.model, self._optimizers)
+        self.loop.begin(masters)
         self.schedule.on_joined()
 
     def _attach(self) -> int:
@@ -218,34 +195,10 @@ class Rounds:
         self.exchange.prepare()
         self.begin_round(shared.round)
         if shared.course.done.steps:
-            self.helm.rate.ramp_fresh(self._optimizers)
+            self.helm.rate.ramp_fresh(self.loop.optimizers)
         if self.pilot.stopwatch is not None and self.has_share:
             # After a resume, the ops left over from the last round carry this one's first steps.
             self.tally.record_share(shared.round - 1, True)
-
-    def _islands_for_rows(self) -> int:
-        """Returns 1 unless a policy adjusts the inner optimizer, as `Auto` does."""
-        is_adjusted = self.pilot.stopwatch is not None and self.shared.course.rules > 1
-        return max(1, self.pilot.islands) if is_adjusted else 1
-
-    def _watch_edits(self) -> None:
-        constraints, shared = self.constraints, self.shared
-        if constraints.project is None:
-            constraints.watch.watch(self._optimizers)
-        constraints.of_job = lambda: (
-            shared.attached.bounds.bounds if shared.course.rules > 1 else None
-        )
-
-    def _job_rate(self) -> JobRate:
-        session = self.session
-        return JobRate(
-            self._optimizers,
-            session.island,
-            fragments=self.fragments,
-            is_own=session.settings.own_inner,
-            has_whole_model=session.sibling.processes == 1
-            or bool(self.shared.layout.replica_shards),
-        )
 
     def step(self, loss: torch.Tensor | float | None) -> None:
         """Counts one inner step and runs the schedule."""
@@ -253,18 +206,8 @@ class Rounds:
             raise errors.SessionClosed(_RELEASED)
         self.just_synced, self._synced_between_steps = self._synced_between_steps, False
         self.tally.step(loss)
-        if self.oversight is not None:
-            self.oversight.after_step(loss)
         steps, stopwatch = self.tally.steps, self.pilot.stopwatch
-        self.shared.attached.after_step(steps, steps_of_job=self.shared.course.done.steps)
-        self.following.after_step(steps)
-        if self.session.sibling.is_first:
-            self._rates.after_step()
-            self.helm.rate.after_step()
-            self.copies.after_step(steps)
-            self.constraints.watch.before_method()
-            if self.pilot.islands > 1 and not self.session.shard:
-                self.constraints.report()
+        self.loop.after_step(steps, loss)
         self._room.after_step()
         if stopwatch is not None:
             is_due = self.fragments > 1 or self.tally.steps_in_round >= self.due
@@ -295,7 +238,7 @@ class Rounds:
         has_share = self.tally.has_share(round_of(staged.index, self.fragments))
         staged.steps = self.tally.steps_since(staged.fragment)
         take = partial(
-            self._rates.take, staged.fragment, closes=closes(staged.index, self.fragments)
+            self.loop.rates.take, staged.fragment, closes=closes(staged.index, self.fragments)
         )
         staged.reach, rates = self.session.sibling.once(take)
         weight = self.tally.take_weight(staged.fragment, has_data=shared.has_data)
@@ -384,7 +327,7 @@ class Rounds:
         if closes(staged.index, self.fragments):
             received = self.pilot.close(staged, exchanged)
             if self.session.sibling.is_first:
-                self._rates.hear(staged.report, received, shared.course.done.steps)
+                self.loop.rates.hear(staged.report, received, shared.course.done.steps)
             settled = self.shares.settle(exchanged)
         if settled is not None and staged.late:  # A late island carries its data share over.
             self._enter_round(self.running + 1)
@@ -406,8 +349,8 @@ class Rounds:
             self.catch_up()
         if settled is not None:
             loss, contributed = float(staged.loss), self.exchange.has_contributed(staged)
-            if self.oversight is not None and not mid_step:  # The next reading covers both.
-                self.oversight.outcome.round_over(settled.round, loss if contributed else math.nan)
+            if (oversight := self.loop.oversight) and not mid_step:  # The next reading covers both.
+                oversight.outcome.round_over(settled.round, loss if contributed else math.nan)
             self.session.round_over(
                 round_=settled.round,
                 epoch=exchanged.epoch,
@@ -447,7 +390,7 @@ class Rounds:
             is_new = kept.is_missing
             kept.begin(round_, self.shares.holders(round_), trains=self.has_share)
             if is_new and not kept.is_missing and self.session.settings.own_inner:
-                self.session.sibling.once(self._made.put_back_all)
+                self.session.sibling.once(self.loop.made.put_back_all)
         self.schedule.on_round_begin()
 
     def finish(self) -> None:
@@ -653,19 +596,18 @@ class Rounds:
         self._before_write(is_merge=True)
         self.schedule.merge.catch_up(self.shared)
         self.pilot.look(max(self.running, self.round))
-        self.following.advance_to(self.pilot.position.steps)
-        self.session.sibling.once(self._rates.follow)
-        self.helm.rate.follow(self._rates)
+        self.loop.follow_job()
         self.session.sibling.once(self.shared.attached.buffers.update_model)
         self.session.sibling.once(self.copies.after_write)
-        if self.guard.take_refusal(self._optimizers) | self.screen.take_reset(self._optimizers):
-            self.helm.rate.ramp_fresh(self._optimizers)
+        optimizers = self.loop.optimizers
+        if self.guard.take_refusal(optimizers) | self.screen.take_reset(optimizers):
+            self.helm.rate.ramp_fresh(optimizers)
             self.reset_model()
-            if self.oversight is not None:
-                self.oversight.outcome.after_reset()
+            if self.loop.oversight is not None:
+                self.loop.oversight.outcome.after_reset()
         self._projected.refresh()
-        if self.oversight is not None:
-            self.oversight.calls.after_write()
+        if self.loop.oversight is not None:
+            self.loop.oversight.calls.after_write()
 
     def _before_write(self, *, is_merge: bool) -> None:
         self.session.sibling.once(lambda: self.constraints.before_write(is_merge=is_merge))
@@ -787,8 +729,8 @@ class Rounds:
         self.schedule.on_training()
         self.tally.drew(samples, tokens)
         self.session.progress.tokens += tokens
-        if self.oversight is not None:
-            self.oversight.drew(self.turn, samples, tokens)
+        if self.loop.oversight is not None:
+            self.loop.oversight.drew(self.turn, samples, tokens)
 
     def end_round(self) -> None:
         """Ends the running round early because this island has run out of data."""

@@ -299,7 +299,7 @@ class TrainerRounds:
     def _movable(self, schedule: object, rate: float) -> MovableSchedule:
         movable = self._made.get(schedule) or MovableSchedule(schedule)
         movable.rate = rate
-        self.method.rounds.following.leave_alone(schedule)
+        self.method.rounds.loop.following.leave_alone(schedule)
         return movable
 
     def look(self) -> None:

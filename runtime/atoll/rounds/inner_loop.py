@@ -1,0 +1,124 @@
+"""The script's side of the rounds: its optimizers, rates, schedules and constraints.
+
+The round engine reports each step and each write to the model. This module makes what the script
+has built follow the job, and checks that its loop is sound.
+
+Thread: the user's, or a schedule's own thread while it holds the schedule's lock.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from atoll.model.optimizers import others_in, parts_of, stepped_by
+from atoll.rounds.course.job_rate import JobRate
+from atoll.rounds.course.row_momentum import RowMomentum
+from atoll.rounds.keeping.following import FollowingSchedules
+from atoll.rounds.keeping.inner_settings import InnerSettings
+from atoll.rounds.oversight.loop import Oversight
+from atoll.rounds.resuming import changed_on_resume
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    import torch
+
+    from atoll.model.copies import WeightCopies
+    from atoll.rounds.course.pilot import Pilot
+    from atoll.rounds.course.rate_scale import RateScale
+    from atoll.rounds.shared import SharedOuter
+    from atoll.session.host import MethodHost
+
+
+class InnerLoop:
+    """One peer's view of the training loop. A process with several peers acts in the first."""
+
+    def __init__(
+        self,
+        session: MethodHost,
+        shared: SharedOuter,
+        model: torch.nn.Module,
+        inner: torch.optim.Optimizer,
+        keep: Mapping[str, object],
+        *,
+        pilot: Pilot,
+        scale: RateScale,
+        copies: WeightCopies,
+    ) -> None:
+        """Call it before the island takes the job's state."""
+        self._session, self._shared, self._model, self._inner = session, shared, model, inner
+        self._pilot, self._scale, self._copies, self._keep = pilot, scale, copies, keep
+        self._is_first = session.sibling.is_first
+        exchanged = {*map(id, model.parameters())}
+        kept = others_in(keep, inner)
+        others = [one for one in kept if not exchanged.isdisjoint(map(id, stepped_by(one)))]
+        for other in others:
+            scale.include(other)
+        self.optimizers: list[torch.optim.Optimizer] = []
+        """All that step the model."""
+        if self._is_first:
+            self.optimizers = [part for one in (inner, *others) for part in parts_of(one)]
+            self._watch_edits()
+            RowMomentum(self.optimizers, self._islands_for_rows)
+        self.following = FollowingSchedules(keep if self._is_first else {}, self.optimizers, pilot)
+        self.rates = session.sibling.once(self._job_rate)
+        self.made = session.sibling.once(partial(InnerSettings, inner, keep))
+        self.oversight: Oversight | None = None
+
+    def after_restore(self, *, knew_inner: bool) -> None:
+        """Fits the optimizer's settings to a job that has begun from a checkpoint."""
+        shared = self._shared
+        if shared.beginning is not None and self._is_first:
+            changed = changed_on_resume(shared.course, shared.round)
+            self.made.after_resume(shared.course.inner, changed, is_known=knew_inner)
+
+    def begin(self, masters: Mapping[str, torch.Tensor]) -> None:
+        """Starts the checks. The model holds the job's state."""
+        self._shared.attached.begin(self._inner if self._is_first else None, self._keep, masters)
+        if self._is_first:
+            self.oversight = Oversight(self._shared, self._model, self.optimizers)
+
+    def after_step(self, steps: int, loss: torch.Tensor | float | None) -> None:
+        """Runs before the method acts on this process's step. Raises MisuseError."""
+        shared, constraints = self._shared, self._copies.constraints
+        if self.oversight is not None:
+            self.oversight.after_step(loss)
+        shared.attached.after_step(steps, steps_of_job=shared.course.done.steps)
+        self.following.after_step(steps)
+        if self._is_first:
+            self.rates.after_step()
+            self._scale.after_step()
+            self._copies.after_step(steps)
+            constraints.watch.before_method()
+            if self._pilot.islands > 1 and not self._session.shard:
+                constraints.report()
+
+    def follow_job(self) -> None:
+        """Moves the schedules and the rates to the job's position."""
+        self.following.advance_to(self._pilot.position.steps)
+        self._session.sibling.once(self.rates.follow)
+        self._scale.follow(self.rates)
+
+    def _islands_for_rows(self) -> int:
+        """Returns 1 unless a policy adjusts the inner optimizer, as `Auto` does."""
+        is_adjusted = self._pilot.stopwatch is not None and self._shared.course.rules > 1
+        return max(1, self._pilot.islands) if is_adjusted else 1
+
+    def _watch_edits(self) -> None:
+        constraints, shared = self._copies.constraints, self._shared
+        if constraints.project is None:
+            constraints.watch.watch(self.optimizers)
+        constraints.of_job = lambda: (
+            shared.attached.bounds.bounds if shared.course.rules > 1 else None
+        )
+
+    def _job_rate(self) -> JobRate:
+        session, layout = self._session, self._shared.layout
+        return JobRate(
+            self.optimizers,
+            session.island,
+            fragments=len(layout.fragments),
+            is_own=session.settings.own_inner,
+            has_whole_model=session.sibling.processes == 1 or bool(layout.replica_shards),
+        )
