@@ -191,7 +191,8 @@ class Outlook:
         has_grown = now.size > _GROWN * self._first_size
         usual = max([first, median(opening)] if opening else [first])
         if has_grown and self._thrown_at > 0 and min(last) > _FAR_WORSE * abs(first):
-            since = min(int(self._thrown_since), rise.began.round if rise else now.round)
+            thrown = min(int(self._thrown_since), rise.began.round if rise else now.round)
+            since = max([thrown, *(p.round + 1 for p in self._curve.points if p.loss <= first)])
         elif has_scale and min(last) > _WORSE * first and self._has_jumped(opening):
             since = self._first_round
         elif has_scale and rise is None and min(last) > _ABSURD * usual:

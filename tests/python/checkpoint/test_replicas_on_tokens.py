@@ -57,7 +57,9 @@ def test_each_sample_once_through_a_kill_a_join_and_the_death_of_all(tmp_path):
 def test_orders(tmp_path, flags):
     start = "if os.path.exists('back'): rounds = int(open('back').read())"
     step = "time.sleep(0.1)\nif ddp.stepping.steps_taken == 1:\n"
-    step += " inner.register_step_post_hook(lambda *_: note('lr', lr=inner.param_groups[0]['lr']))"
+    # Hooks see the script's own rate, so this looks inside the step.
+    step += " inner._init_group = lambda group, *rest, own=inner._init_group: "
+    step += "(note('lr', lr=group['lr']), own(group, *rest))[1]"
     options = {"start": start, "step": step, "CHECKPOINT_EVERY": FOREVER}
     with Run(tmp_path, KIND, FOREVER, f"--islands=2 {flags}", **options) as run:
 
