@@ -22,6 +22,10 @@ DIRECT_S = 1.0
 """Time that a returning island gets to link directly over the path that broke, which may have
 healed. It then gets a relay without waiting for its dials to time out."""
 
+ISLAND_FIRST_S = 5.0
+"""Time that it gets to link with an island that could relay. Through the coordinator's host, the
+job would stand still in every outage of the coordinator."""
+
 Pair = tuple[PeerId, PeerId]
 
 
@@ -69,7 +73,8 @@ def advance_relays(state: State) -> None:
         one, other = (state.peers[peer] for peer in pair)
         if are_linked(one, other) and not relays.left(pair):
             continue
-        if (chosen := _choose(state, pair)) is not None:
+        chosen = _choose(state, pair)
+        if chosen is not None and not (chosen == HOST_RELAY and _awaits_island(state, pair)):
             _assign(state, pair, chosen)
 
 
@@ -157,11 +162,33 @@ def _choose(state: State, pair: Pair) -> PeerId | None:
     unreached = relays.unreached if eligible else frozenset()
 
     def beats_host(peer: Peer) -> bool:
-        is_hidden = peer.id in unreached or all(is_loopback(at.host) for at in peer.info.endpoints)
+        is_hidden = peer.id in unreached or _is_on_loopback(peer)
         return (preference(peer)[0], is_hidden) <= (host_failures, False)
 
     best = min(filter(beats_host, eligible), key=preference, default=None)
     return HOST_RELAY if best is None else best.id
+
+
+def _awaits_island(state: State, pair: Pair) -> bool:
+    """Returns whether a new peer of the pair may still link with a peer that can be dialled."""
+    for new, old in (state.alive(pair), state.alive(reversed(pair))):
+        since_s = None if state.is_member(new.id) else new.listening_s
+        if since_s is not None and state.now_s - since_s < ISLAND_FIRST_S:
+            unreached = state.relays.unreached
+            others = (peer for peer in state.shard_group(new.info.shard) if peer.id not in pair)
+            if any(
+                are_linked(peer, old)
+                and not are_linked(peer, new)
+                and peer.id not in unreached
+                and not _is_on_loopback(peer)
+                for peer in others
+            ):
+                return True
+    return False
+
+
+def _is_on_loopback(peer: Peer) -> bool:
+    return all(is_loopback(at.host) for at in peer.info.endpoints)
 
 
 def _is_staying(peer: Peer) -> bool:

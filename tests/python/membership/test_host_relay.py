@@ -39,7 +39,7 @@ from atoll.membership.peer_events import (
 )
 from atoll.membership.peer_links import REDIALS
 from atoll.membership.records import HOST_RELINK_TIMEOUT_S
-from atoll.membership.relays import DIRECT_S
+from atoll.membership.relays import DIRECT_S, ISLAND_FIRST_S
 from atoll.store.encode import from_json, to_json
 from atoll.watching.health import Health
 from atoll.watching.link_rules import PATIENCE_S
@@ -160,6 +160,22 @@ def test_a_returning_island_gets_its_relay_at_once_unless_it_has_a_new_address(h
     bench.send("b2", Listening(endpoints=(Endpoint(host=host, port=2),)))
     bench.wait(DIRECT_S + 0.1, beating="a")
     assert bool(relayed(bench, "b2")) == is_relayed
+
+
+@pytest.mark.parametrize(("links", "relay"), [(True, A), (False, HOST_RELAY)])
+def test_a_returning_island_gets_time_to_link_with_an_island_that_relays(links, relay):
+    bench = coordinator().form("ab")
+    bench.join("c", "")
+    cut_off(bench, "b", "c", "a")
+    link(bench, "b", "c")
+    bench.send("c", Leave(reason=Departure.FINISHED))
+    bench.register("d", island="c")
+    bench.send("d", Listening(endpoints=(Endpoint(host="h", port=1),)))
+    bench.wait(DIRECT_S + 1.0, beating="abd")
+    if links:
+        link(bench, "a", "d")
+    bench.wait(ISLAND_FIRST_S, beating="abd")
+    assert [one.relay for one in relayed(bench, "d")] == [relay]
 
 
 # --- the verdict ----------------------------------------------------------------------------------
