@@ -11,7 +11,9 @@ from torch.optim import lr_scheduler as kinds
 
 import atoll
 from atoll.errors import MismatchError
+from atoll.rounds.course.job_rate import _leader_of
 from atoll.rounds.course.rate_scale import RateScale
+from atoll.rounds.course.report import Rates
 from atoll.rounds.keeping import schedules
 from scripts_in_threads import DATA, alone, learn, loss_of, net, run_islands
 
@@ -388,3 +390,17 @@ def test_a_job_resumes_after_its_script_has_added_a_group(tmp_path):
                 inner.step()
                 outer.step(loss)
     assert [int(state["step"]) for state in inner.state.values()] == [24, 24, 12, 12]
+
+
+@pytest.mark.parametrize(
+    ("islands", "leader"),
+    [
+        ([(40, 0.01), (20, 0.03), (20, 0.03)], 0),  # Two were restarted.
+        ([(40, 10.0), (20, 0.03)], 1),
+        ([(40, 0.03), (39, 0.001), (38, 0.001)], 1),
+        ([(40, 0.5), (20, 0.2)], 0),  # All warm up beyond the rate that they were made with.
+    ],
+)
+def test_a_faulty_island_does_not_set_the_jobs_rate(islands, leader):
+    rates = [Rates(str(at), n, lr, lr, 0.03, (lr,)) for at, (n, lr) in enumerate(islands)]
+    assert _leader_of(rates) is _leader_of(rates[::-1]) is rates[leader]

@@ -35,6 +35,8 @@ _APART = 1.25
 """Two islands' rates differ if this factor lies between their ranges in a round."""
 _FOREIGN = 3.0
 """A new island is refused for this factor."""
+_LEVEL = 0.9
+"""An island with this part of the most steps has about as many."""
 _ROUNDS = 3
 """An island is new for this many rounds of training, and is warned after as many apart."""
 _MOST_GROUPS = 256
@@ -93,7 +95,7 @@ class JobRate:
         """Takes the reports of a round after which the job has taken `steps`."""
         counted = [one.rates for one in received if one.rates and one.work.steps]
         if counted and own is not None:
-            self._heard.append((own.rates, max(counted, key=lambda one: one.steps), steps))
+            self._heard.append((own.rates, _leader_of(counted), steps))
 
     def _read(self) -> None:
         unread, self._unread = self._unread, []
@@ -122,8 +124,13 @@ class JobRate:
             self._rounds += own is not None
             if own is not None and self._rounds <= _ROUNDS:
                 self._check_new(own, leader, steps)
+            if _is_foreign(leader) and own is not None and not _is_foreign(own):
+                continue  # Only a faulty island's work has counted.
             self._top = max(self._top, leader.top, leader.high)
             if self._is_own or (own is None and self._rounds):
+                continue
+            if own is not None and own.high > _FOREIGN * self._top:
+                self._apart = 0  # No count of steps explains it, so the outlier guard judges it.
                 continue
             if own is None or own.last != leader.last:
                 for group, rate in self._with_rates_of(leader):
@@ -175,6 +182,22 @@ class JobRate:
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for one in self._optimizers for group in one.param_groups]
+
+
+def _leader_of(islands: Sequence[Rates]) -> Rates:
+    """Returns the island with the most steps. It passes over one whose rate has jumped alone, or
+    that is outvoted by islands with about as many steps."""
+    sound = [one for one in islands if not _is_foreign(one)] or islands
+    most = max(one.steps for one in sound)
+    ahead = sorted((one for one in sound if one.steps >= _LEVEL * most), key=lambda one: one.high)
+    middle = ahead[(len(ahead) - 1) // 2]
+    agreeing = [one for one in ahead if one is middle or not _are_apart(one, middle, _APART)]
+    chosen = agreeing if 2 * len(agreeing) > len(ahead) else ahead
+    return min(chosen, key=lambda one: (-one.steps, one.high, one.island))
+
+
+def _is_foreign(rates: Rates) -> bool:
+    return rates.high > _FOREIGN * rates.top > 0
 
 
 def _are_apart(one: Rates, other: Rates, factor: float) -> bool:
