@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     import torch
 
+    from atoll.errors import LoopError
     from atoll.model.copies import WeightCopies
     from atoll.rounds.course.pilot import Pilot
     from atoll.rounds.course.rate_scale import RateScale
@@ -99,6 +100,10 @@ class InnerLoop:
         self.following.advance_to(self._pilot.position.steps)
         self._session.sibling.once(self.rates.follow)
         self._scale.follow(self.rates)
+
+    def close(self) -> LoopError | None:
+        """Ends the checks. Returns the error of a loop that has ended without training."""
+        return None if self.oversight is None else self.oversight.close()
 
     def _islands_for_rows(self) -> int:
         """Returns 1 unless a policy adjusts the inner optimizer, as `Auto` does."""

@@ -552,8 +552,8 @@ class Session(Connection):
         if self._closed or os.getpid() != self._pid:  # only the parent of a fork closes
             return
         self._closed = True
-        oversight = getattr(self._method, "oversight", None)
-        fault: errors.LoopError | None = None if oversight is None else oversight.close()
+        loop = getattr(self._method, "loop", None)
+        fault: errors.LoopError | None = None if loop is None else loop.close()
         if fault and reason is Departure.FINISHED and error is None:
             reason, error = Departure.CRASHED, fault
         self._data.close()

@@ -39,8 +39,8 @@ def plans(draw):
     )
 
 
-def assert_whole(plan, batches):
-    assert sorted(one for batch in batches for one in batch) == [*range(plan.samples)]
+def assert_whole(plan, batches, carried=()):
+    assert sorted(one for batch in (*batches, carried) for one in batch) == [*range(plan.samples)]
     assert all(batch[0] // plan.group == batch[-1] // plan.group for batch in batches)
     halved = sum(len(batch) < plan.group for batch in batches)
     assert halved <= (2 * plan.parts if plan.parts > 1 else 1)
@@ -61,8 +61,11 @@ def test_a_pass_with_a_lost_share_has_each_batch_once(plan, islands, is_one_smal
         for share in used:
             own = plan.scaled(ledgers.relative_size(share.peer))
             batches += batches_in(own, ledgers.positions(share.spans, 0, plan.samples))
+        # A small island may leave less than a step of the others, which the next pass begins with.
+        carried = [at + plan.samples for at in range(ledger.pool[0][0], 0)] if ledger.pool else []
+        assert len(carried) < (plan.parts if is_one_small else 1)
         ledger, is_first = ledgers.assigned(ledger, members), False
-    assert_whole(plan, batches)
+    assert_whole(plan, batches, carried)
 
 
 @given(plans(), st.integers(0, 400))

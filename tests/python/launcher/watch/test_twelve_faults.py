@@ -14,7 +14,7 @@ import time
 import pytest
 
 from atoll_launcher.main import main
-from atoll_launcher.trust.certs import issue_island, make_authority
+from atoll_launcher.trust.certs import make_authority
 from ports import free_port
 
 pytestmark = [
@@ -122,13 +122,12 @@ def test_lost_state(job, screen):
 
 
 def test_failing_checkpoints_a_full_disk_and_an_old_certificate(launch, script, screen, tmp_path):
-    make_authority("script", tmp_path / "certs", days=30)
-    issue_island(tmp_path / "certs", "island", None, days=3)
+    make_authority("script", tmp_path / "certs", days=3)  # All others renew themselves.
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/island-0.log").symlink_to("/dev/full")
     env = {**os.environ, "ATOLL_CHECKPOINT_URL": "saved", "ATOLL_CHECKPOINT_EVERY": "2"}
     job = launch("run", "--standalone", "--authority=certs", script(TRAINS), env=env)
-    screen(rf".*No space left on device, since {CLOCK}.*make room.*ends in 3 days.*atoll token")
+    screen(rf".*No space left on device, since {CLOCK}.*make room.*ends in 3 days.*certs extend")
     job.wait_for("checkpoint")
     (tmp_path / "saved").rename("moved")
     with fault(tmp_path / "saved"):
