@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
@@ -188,6 +189,7 @@ class Launcher:
         fifo = folder / "events"
         os.mkfifo(fifo)
         self._pipe = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
+        fcntl.fcntl(self._pipe, fcntl.F_SETPIPE_SZ, 1 << 20)  # `end` reads only afterwards.
         self._partial = b""
         self.events: list[dict[str, Any]] = []
         self._unread = 0
