@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 import random
 from dataclasses import dataclass
 
@@ -12,6 +13,7 @@ BEHIND_NAT = ("nat-a", "nat-b")
 SITES = (PUBLIC, ONE_PORT, *BEHIND_NAT)
 
 SHORTEST_S, LONGEST_S = 2.0, 90.0
+_RECONNECT_S = 10.0
 _FULL_S = 1000.0
 """The faults of a run of twenty minutes fall into about this time."""
 
@@ -57,9 +59,29 @@ def draw(seed: int, within_s: float, density: float = 1.0) -> list[Fault]:
     """Returns faults that are over after `within_s`, in their order, and one of each kind at least.
 
     Faults of different hosts may overlap. An outage takes a quarter of the time at most. `density`
-    multiplies the number of faults other than kills, of which a launcher accepts only three.
+    multiplies the number of faults other than kills, of which a launcher accepts only three. Up to
+    a density of 1, overlapping outages last `LONGEST_S` at most, which a certificate outlives.
     """
     rng = random.Random(seed)
+    while True:
+        faults = _draw(rng, within_s, density)
+        if density > 1 or max(longest_absence_s(faults, site) for site in SITES) <= LONGEST_S:
+            return faults
+
+
+def longest_absence_s(faults: list[Fault], site: str) -> float:
+    """Returns the longest time in which outages keep a site from renewing its certificate."""
+    longest_s = began_s = 0.0
+    end_s = -math.inf
+    for fault in faults:
+        if fault.kind is Kind.OUTAGE and fault.host in (site, COORDINATOR):
+            began_s = fault.at_s if fault.at_s > end_s + _RECONNECT_S else began_s
+            end_s = max(end_s, fault.end_s)
+            longest_s = max(longest_s, end_s - began_s)
+    return longest_s
+
+
+def _draw(rng: random.Random, within_s: float, density: float) -> list[Fault]:
     longest_s = max(SHORTEST_S, min(LONGEST_S, within_s / 4))
     faults: list[Fault] = []
     for kind, hosts, usual in _KINDS:
