@@ -17,7 +17,7 @@ from atoll import errors
 from atoll.membership.messages import Departure
 from atoll.session.client import default_link_threads
 from atoll.session.data_calls import DataCalls
-from atoll.session.graceful_shutdown import SigtermNotice, departure_reason
+from atoll.session.graceful_shutdown import SigtermNotice, departure_reason, report_cut
 from atoll.session.session import Session
 from atoll.session.siblings import Sibling, SiblingThreads, groups_of, run_in_new_threads
 
@@ -63,6 +63,7 @@ class SmallIslandSession:
         except errors.AtollError:
             self._close(Departure.CRASHED)
             raise
+        self._sigterm.at_exit = lambda: report_cut(self.siblings[0]._cut_short, settings)
 
     def __getattr__(self, name: str) -> Any:
         if name in _MIRRORED_OPS:

@@ -73,15 +73,18 @@ class Sites:
     def codes(self):
         return [one.poll() for island in self.islands.values() for one in island]
 
-    def until(self, condition):
+    def until(self, condition, expected=0):
         deadline = time.monotonic() + PATIENCE_S
         while not condition():
-            assert not any(self.codes()), self.logs()
+            assert set(self.codes()) <= {None, 0, expected}, self.logs()
             assert time.monotonic() < deadline, self.logs()
             time.sleep(0.1)
 
     def finish(self, code=0):
-        self.until(lambda: set(self.codes()) == {code})
+        """`code` is that of each island's last process. The others end with 0."""
+        self.until(lambda: None not in self.codes(), code)
+        due = [one for island in self.islands.values() for one in (*[0] * (len(island) - 1), code)]
+        assert self.codes() == due, self.logs()
         return self
 
     def final_digests(self):
