@@ -102,3 +102,11 @@ def test_a_fault_that_creeps_in_is_found():
 def test_a_fault_is_found_while_the_others_are_late():
     delta = times(lambda r, i: 1 if r != 50 else 100 if i else None)
     assert left_out(2, delta) == [(50, 1)]
+
+
+def test_a_warm_restart_just_after_a_round_excuses_the_next_one():
+    history = History(4.0)
+    # The last round's reach includes the restarted rate, at which it has taken no step.
+    for norm, reach in [(0.04, 0.04), (0.02, 0.02), (0.01, 0.01), (0.001, 0.45)]:
+        history.record(0, [history.size_of(norm, 5, reach)], [1.0])
+    assert history.size_of(1.0, 5, 1.0).usual == pytest.approx(1.0)

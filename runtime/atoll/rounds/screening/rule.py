@@ -169,12 +169,14 @@ class History:
 
     def _usual(self, norm: float, steps: int, reach: float) -> float:
         norms = [size.after(steps) for size in self._sizes]
-        if not norms or reach <= (highest := max(self._reaches)):
-            return max(norms, default=0.0)
-        if not highest:  # Steps at a rate of 0 say nothing about this one.
-            return max(*norms, norm if math.isfinite(norm) else 0.0)
-        # The one with the highest rate is the least dominated by what earlier rounds left over.
-        return max(*norms, norms[self._reaches.index(highest)] * reach / highest)
+        # Those with the highest rates are the least dominated by what earlier rounds left over. It
+        # takes two, because a rate that rises just after a round's last step counts for that round.
+        for before, earlier in sorted(zip(self._reaches, norms, strict=True))[-2:]:
+            if reach > before > 0:
+                norms.append(earlier * reach / before)
+            elif reach > before and math.isfinite(norm):  # A rate of 0 says nothing about this one.
+                norms.append(norm)
+        return max(norms, default=0.0)
 
     def _widening(self) -> float:
         """Returns the ratio to the others that lies three standard deviations above its mean."""
