@@ -354,7 +354,10 @@ simulate: $(package_stamp)  ## membership: 10,000 seeded jobs with faults
 test-reach: $(package_stamp)  ## islands that others cannot dial, and paths that are cut; needs root (PYTEST_ARGS)
 	@REACH_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/control/test_reach.py $(PYTEST_ARGS)
 
-.PHONY: test-slurm
+.PHONY: test-rehearsal test-slurm
+test-rehearsal: $(package_stamp)  ## atoll rehearse on a broken script for each check, in about six minutes
+	@REHEARSAL_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/rehearsal $(PYTEST_ARGS)
+
 test-slurm: $(package_stamp)  ## ops/slurm.sbatch under a real Slurm of two nodes on this machine; needs root
 	@$(call want,slurmctld,slurm-wlm,the Slurm template)
 	@SLURM_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/launcher/remote/test_slurm.py $(PYTEST_ARGS)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import atoll
+import atoll_launcher
 
 _EXIT_MESSAGE_PREFIX = "atoll: "
 _HEADER = "Traceback (most recent call last):"
@@ -28,6 +29,8 @@ _NO_MODULE = re.compile(r"/.*python[\d.]*: ((?:No module named|Error while findi
 _IGNORED = ("Exception ignored in", "Exception in thread")
 """These lines precede a traceback that does not end the process."""
 _LIBRARIES = re.compile(r"/(site|dist)-packages/|/lib/python3[^/]*/|^<")
+_OWN_FOLDERS = tuple(f"{Path(one.__path__[0])}/" for one in (atoll, atoll_launcher))
+"""A rehearsal runs code of the launcher inside the script."""
 
 _SECONDARY_TYPES = {
     *("ConnectionError", "ConnectionAbortedError", "ConnectionRefusedError"),
@@ -124,7 +127,7 @@ def _make_failure(error: str, frames: Sequence[tuple[str, str]]) -> Failure:
 
 
 def _is_library(file: str) -> bool:
-    return bool(_LIBRARIES.search(file)) or file.startswith(f"{Path(atoll.__file__).parent}/")
+    return bool(_LIBRARIES.search(file)) or file.startswith(_OWN_FOLDERS)
 
 
 def traceback_lines(lines: Sequence[str]) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from atoll.watching.phrases import plural
 from atoll_launcher.rehearsal.evidence import STRUCK, Evidence, Record
 from atoll_launcher.rehearsal.lines import Check, fail, left_open, ok, skip, warn
-from atoll_launcher.rehearsal.scenes import unfinished, why_missing
+from atoll_launcher.rehearsal.scenes import AFTER_FAILURE, unfinished, why_missing
 from atoll_launcher.watch.plain import scaled_bytes
 
 FAULTS = {
@@ -113,6 +113,8 @@ def check_export(evidence: Evidence) -> Check:
         one for one in records if (one["round"], one["url"]) == (facts["round"], facts["url"])
     ]
     if not records:
+        if (why := why_missing(evidence)) == AFTER_FAILURE:
+            return left_open(name, why)
         text = f"{what} is written, but no island has shown its round {facts['round']} in time"
         return left_open(name, text, "give more --time")
     by_island: dict[str, dict[int, Sums]] = defaultdict(dict)

@@ -14,6 +14,7 @@ from atoll_launcher.rehearsal.lines import Check, fail, left_open, ok, seconds, 
 from atoll_launcher.rehearsal.places import REFUSAL
 from atoll_launcher.watch.plain import rate_text
 
+AFTER_FAILURE = "an earlier check has failed"
 _WHEN = {
     "alone": "",
     "islands": "",
@@ -75,8 +76,9 @@ def why_missing(evidence: Evidence) -> str:
     whys = {scene.trouble.why for scene in evidence.scenes.values() if scene.trouble}
     if Why.INTERRUPTED in whys:
         return "the rehearsal was interrupted"
-    if whys & {Why.CRASH, Why.HANG} or not evidence.alone.of("step"):
-        return "an earlier check has failed"
+    has_failed = whys & {Why.CRASH, Why.HANG} or evidence.together.of("checkpoint_failed")
+    if has_failed or not evidence.alone.of("step"):
+        return AFTER_FAILURE
     return "the time ran out" if Why.TIME in whys else "the run was over too soon"
 
 

@@ -1,12 +1,15 @@
 """A script of three seconds for rehearsals: `rehearsed.py FAULT,FAULT OUT`. It writes files."""
 
+import errno
 import os
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 faults, out = sys.argv[1].split(","), Path(sys.argv[2])
+island, start = os.environ["ATOLL_ISLAND"], os.environ.get("ATOLL_RESTART", "0")
 if "import" in faults:
     raise ImportError(f"no data at https://me:{os.environ['HF_TOKEN']}@data.invalid/x?sig=s3cr3t")
 if "overwrite" in faults:
@@ -16,6 +19,10 @@ if "daemon" in faults:
     daemon = subprocess.Popen(waits, start_new_session=True)
     Path(os.environ["RESULT"]).write_text(f"{os.getpid()} {daemon.pid}\n")
     time.sleep(600)
+if "lock" in faults:
+    Path(f"{island}.lock").touch(exist_ok=False)
+if "folder" in faults:
+    Path(f"run-{island}-{start}").mkdir()
 
 import torch  # noqa: E402
 
@@ -23,15 +30,27 @@ import atoll  # noqa: E402
 
 torch.manual_seed(0)
 pairs = torch.randint(int(Path("classes.txt").read_text()), (20_000, 2))
-layers = torch.nn.Embedding(8, 16), torch.nn.Flatten(), torch.nn.Linear(32, 8)
+width = 2000 if "every-step" in faults else 16 + ("shape" in faults and island == "island-1")
+layers = torch.nn.Embedding(8, width), torch.nn.Flatten(), torch.nn.Linear(2 * width, 8)
 model, scale = torch.nn.Sequential(*layers), torch.nn.Parameter(torch.ones(()))
 trained = [*model.parameters(), *[scale] * ("outside" in faults)]
-inner = torch.optim.Adam(trained, lr=1e-12 if "rate" in faults else 0.01)
+inner = torch.optim.Adam(trained, lr=1e-12 if "rate" in faults else 0.16 / width)
+first = {name: one.clone() for name, one in model.state_dict().items()}
 kept = []
 
 session = atoll.join({"checkpoint_url": os.environ["CHECKPOINTS"]})
-outer = atoll.Auto(session, model, inner)
-for x in session.batches(pairs, batch_size=32, steps=10**7 if "leak" in faults else 300):
+if "every-step" in faults:
+    outer = atoll.DiLoCo(session, model, inner, sync_every=1)
+else:
+    outer = atoll.Auto(session, model, inner, sync_every=10 if "break" in faults else None)
+if "reload" in faults:
+    for name, one in model.named_parameters():
+        one.data.copy_(first[name])
+if "same" in faults:
+    batches = pairs.split(32)
+else:
+    batches = session.batches(pairs, batch_size=32, steps=10**7 if "leak" in faults else 300)
+for x in batches:
     loss = torch.nn.functional.cross_entropy(model(x) * scale, x.max(dim=1).values)
     loss.backward()
     inner.step()
@@ -40,7 +59,18 @@ for x in session.batches(pairs, batch_size=32, steps=10**7 if "leak" in faults e
         kept.append(torch.ones(1 << 19))
         time.sleep(0.04)
         assert len(kept) < 90, "out of patience"
-    outer.step(loss)
+    if "hang" in faults and outer.position.steps > 20:
+        time.sleep(600)
+    began_s = time.monotonic()
+    outer.step(None if "no-loss" in faults else loss)
+    if "disk" in faults and len(session.view.ids) > 1:
+        os.fsync = mock.Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+    if "watchdog" in faults and start == "1" and time.monotonic() > began_s + 4:
+        raise TimeoutError("a step has taken more than 4 s")
+    if "break" in faults and outer.position.steps > 283:
+        break
+if "same" in faults:
+    outer.finish()
 session.close()
 out.mkdir(exist_ok=True)
 torch.save(model.state_dict(), out / "model.pt")

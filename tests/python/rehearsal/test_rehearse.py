@@ -155,3 +155,22 @@ def test_a_signal_leaves_nothing_behind(user, number):
         wait_for_death(int(pid))
     result.write_text("8\n")
     user.assert_nothing_is_left()
+
+
+LATER_FAULTS = {
+    "shape": {"islands": "is [8, 1"},
+    "hang": {"alone": "it is at rehearsed.py:"},
+    "same,lock": {"samples": "the same batches", "kill": "FileExistsError"},
+    "reload,break": {"loss": "jumps from", "export": "lacks this island's last"},
+    "watchdog": {"cut": "TimeoutError"},
+    "every-step": {"step": "mostly for a line"},
+    "disk": {"stop": "No space left"},
+    "no-loss,folder": {"resume": "FileExistsError"},
+}
+
+
+@pytest.mark.skipif(not os.getenv("REHEARSAL_TESTS"), reason="make test-rehearsal runs it")
+@pytest.mark.parametrize("faults", LATER_FAULTS)
+def test_a_fault_that_shows_later_is_named(user, faults):
+    link = "10mbit" if "every-step" in faults else "1gbit"
+    assert_fails(user, faults, LATER_FAULTS[faults], "--time", "3m", "--link", link)
