@@ -17,6 +17,9 @@ SLOW = "slow"
 OUTER_GAIN = "outer_gain"
 """A policy may add this setting: the factor by which the outer step lengthens a steady Delta.
 Weight decay and beta2 treat it like `inner_gain`."""
+LEAD = "lead"
+"""A policy may add this setting: a factor on what an island sends in two bits, which makes up for
+the part of a Delta that they drop. Error feedback takes any excess back."""
 HOLDS_AT_ZERO = "holds_at_zero"
 """An exchange may add this setting to an op: a mean of 0 says that no island has changed the
 number, so the outer step must not move it."""

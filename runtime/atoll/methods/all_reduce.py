@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from atoll.accelerator import bus
 from atoll.collectives.options import PLANS, codec_name, one_of
-from atoll.course.settings import HOLDS_AT_ZERO
+from atoll.course.settings import HOLDS_AT_ZERO, LEAD
 from atoll.methods import traffic
 from atoll.methods.batch_size import squared_norm
 from atoll.methods.error_feedback import Residual
@@ -112,6 +112,8 @@ class AllReduce(Exchange[Mean]):
             for residual in self.residuals:
                 residual.keeps_unchanged = keeps
             self._open_accelerator()
+        if self._on_accelerator is not None and keeps and codec == "two_bit":
+            self._on_accelerator.lead = changed.get(LEAD, 1.0)
 
     def _set_codec(self, codec: str | None) -> None:
         self.codec, plan = codec, self._given_plan

@@ -66,6 +66,8 @@ class AcceleratorMean:
         self.residual: Read | None = None
         """Copies error feedback's residual, if that waits wherever this member's vector is 0. Where
         this member sums, it waits only until any member sends the number."""
+        self.lead = 1.0
+        """A factor on this member's vector wherever that is encoded. `rounding` counts it."""
         self.rounds_alone = False
         """Whether a lone member's result is rounded to the codec, too."""
         self.is_own = False
@@ -118,8 +120,9 @@ class AcceleratorMean:
         """Starts to send a slab of this member's vector to the host."""
         sent, part = self._on_host[0], self._wire(slab)
         if self.is_encoded:
+            factor = weight * self.lead
             encoded.encode(
-                self.codec, values, self._scratch[part], weight=weight, ternary=self._ternary
+                self.codec, values, self._scratch[part], weight=factor, ternary=self._ternary
             )
             self._bus.copy(self._scratch[part], sent[part])
         else:
@@ -228,7 +231,10 @@ class AcceleratorMean:
                 owed = None if waiting is None else values(span, waiting)
                 excess, at = self._unrounded_mean(piece, span, values(span), owed).neg_(), span.stop
                 encoded.decode(self.codec, self._scratch[self._wire(span)], excess, accumulate=True)
-                values(span).copy_(excess.mul_(-piece.total_weight / weight))
+                excess.mul_(-piece.total_weight / weight)
+                if self.lead != 1:
+                    excess += values(span).mul_(1 - self.lead)
+                values(span).copy_(excess)
         subtract_sent(slice(at, slab.stop))
         if waiting is not None:
             own += waiting
@@ -302,7 +308,7 @@ class AcceleratorMean:
         for number, contribution in enumerate(piece.contributions):
             if contribution is None:
                 assert own is not None  # it has a weight
-                encoded.add_weighted(sums, own, self._weight, accumulate=number > 0)
+                encoded.add_weighted(sums, own, self._weight * self.lead, accumulate=number > 0)
             else:
                 bytes_ = contribution[self._within(piece, slab)].to(sums.device, non_blocking=True)
                 encoded.decode(self.codec, bytes_, sums, accumulate=number > 0)

@@ -118,6 +118,22 @@ def test_an_assumed_line_gets_the_choices_of_a_measured_one(cost):
     assert assumed == rounds_of(2400, cost, largest=1 / 16)
 
 
+@pytest.mark.parametrize(
+    ("cost", "fragments", "given", "lead"),
+    [
+        (30, 16, {}, 1.25),
+        (10, 16, {}, None),
+        (100, 16, {}, None),
+        (30, 4, {}, None),
+        (30, 16, {"outer_lr": 1.0}, None),
+        (30, 16, {"delay_steps": 12}, None),
+    ],
+)
+def test_only_a_low_rate_and_a_short_delay_get_a_lead(cost, fragments, given, lead):
+    rounds = rounds_of(2400, cost, largest=1 / fragments, given=given)
+    assert {one.get("lead") for one in rounds if one["outer_momentum"]} == {lead}
+
+
 def test_results_may_arrive_later_beside_a_joiner():
     now = recipe.Situation(islands=2, step=500, total_steps=1000, exchange_steps=10)
     chosen = [recipe.choose(replace(now, replay_steps=steps), {}) for steps in (0, 10)]

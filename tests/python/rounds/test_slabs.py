@@ -142,26 +142,42 @@ def test_slabs_and_encodings_give_the_same_sample(monkeypatch):
     assert torch.equal(sample.decoded_sample("int8", wire, len(x), torch.empty_like(own)), own)
 
 
-def test_auto_keeps_what_both_roundings_drop(is_resident):
+def moved_by_auto(draw, rounds, **options):
+    """Has three islands move by what they `draw`, in these of four rounds. Returns theta, after
+    checking that the residuals hold exactly what it lacks, and the exact result."""
     moves = {}
 
     def move(job, island, round_, step):
-        if island.name not in moves:  # Heavy tails, which two bits clip.
+        if island.name not in moves:
             seeded = torch.Generator().manual_seed(ord(island.name))
-            moves[island.name] = torch.randn(800, 800, generator=seeded).to(DEVICE) ** 3
+            moves[island.name] = draw(torch.randn(800, 800, generator=seeded).to(DEVICE))
         with island.method.shared_weights():
             start = island.model.weight.data.clone()
-        island.model.weight.data.copy_(start + moves[island.name])
+        island.model.weight.data.copy_(start + moves[island.name] * (round_ in rounds))
 
     def zeros():
         model = torch.nn.Linear(800, 800, bias=False, device=DEVICE)
         model.weight.data.zero_()
         return model
 
-    options = {"codec": "two_bit", "delay_steps": 0, "inner_gain": 1}
+    options |= {"codec": "two_bit", "delay_steps": 0, "inner_gain": 1}
     job = both_ways("Auto", options, 3, model=zeros, on_step=move)
-    exact = 4 * sum(moves.values()).flatten().cpu() / 3
+    exact = len(rounds) * sum(moves.values()).flatten().cpu() / 3
     theta = job.islands[0].method.outer_parameters().cpu()
     owed = sum(one.method.rounds.own_tensors()["residual.0"].cpu() for one in job.islands) / 3
-    assert (theta - exact).abs().max() > 1
     torch.testing.assert_close(theta - owed, exact, atol=1e-4, rtol=1e-5)
+    return theta, exact
+
+
+def test_auto_keeps_what_both_roundings_drop(is_resident):
+    theta, exact = moved_by_auto(lambda x: x**3, range(4))  # Two bits clip heavy tails.
+    assert (theta - exact).abs().max() > 1
+
+
+@pytest.mark.parametrize(("lead", "arrived"), [(1, 0.82), (1.25, 1.02)])
+def test_with_a_lead_all_of_a_delta_arrives_in_its_round(tmp_path, lead, arrived):
+    plan = {"sync_every": 3, "delay_steps": 0, "codec": "two_bit", "lead": lead, "rules": 2}
+    plan |= {"round": 3, "outer_lr": 1.0, "outer_momentum": 0.0, "inner_gain": 1.0}
+    (tmp_path / "decisions-a.jsonl").write_text(json.dumps(plan))
+    theta, exact = moved_by_auto(lambda x: x, [3], replay=tmp_path)
+    assert theta @ exact / (exact @ exact) == pytest.approx(arrived, abs=0.02)

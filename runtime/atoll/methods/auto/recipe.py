@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from atoll.course.settings import OUTER_GAIN, Settings
+from atoll.course.settings import LEAD, OUTER_GAIN, Settings
 from atoll.rounds.schedule import ops_at_once
 
 COARSE, FINE = "two_bit", "int8"
@@ -61,6 +61,10 @@ _SHORT, _LONG = 8, 30
 """Adam's momentum spans 10 steps. Over rounds that short, an outer momentum would only add lag."""
 _MOST_HORIZON, _MOST_LATE_HORIZON = 10, 5
 """A momentum of 0.9, and of 0.8 with a delay, which narrows the range of stable rates."""
+_LEAD = 1.25
+"""Two bits keep 0.88 of a normal vector, and a Delta is rounded twice. Error feedback brings the
+rest a round late, which an outer momentum makes costly."""
+_LEAD_RATE, _LEAD_DELAY = 0.85, 1 / 8
 _MOST_GAIN = 2.0
 """This is the gain of four islands. Larger ones are not measured."""
 
@@ -119,12 +123,11 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
     if delay := given.get("delay_steps", delay_steps(now, steps)):
         rounds = min(rounds, _MOST_LATE_HORIZON)
     momentum = given.get("outer_momentum", round(1 - 1 / rounds, 2))
-    # A rate of 1 solves the sharpest directions in one round. Above a momentum of 0.6 it
-    # overshoots.
-    rate = given.get("outer_lr", round(min(1.0, math.sqrt(2.5 * (1 - momentum))), 2))
+    rate = given.get("outer_lr", _outer_rate(momentum))
     has_gain = momentum and now.is_normalized and given.get("inner_gain") != 1
     return {
         **({OUTER_GAIN: round(max(1.0, rate / (1 - momentum)), 2)} if has_gain else {}),
+        **({LEAD: _LEAD} if momentum and _affords_lead(now, given) else {}),
         "sync_every": steps,
         "delay_steps": delay,
         "outer_lr": rate,
@@ -132,6 +135,22 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         "inner_gain": round(max(1.0, missing_gain(now) * (1 - momentum) / rate), 1),
         **given,
     }
+
+
+def _outer_rate(momentum: float) -> float:
+    """A rate of 1 solves the sharpest directions in one round. Above a momentum of 0.6 it
+    overshoots."""
+    return round(min(1.0, math.sqrt(2.5 * (1 - momentum))), 2)
+
+
+def _affords_lead(now: Situation, given: Settings) -> bool:
+    """Returns whether the rounds that this line settles at have room for a lead. With a higher rate
+    or a longer delay, the outer step needs the damping that two bits give."""
+    steps = given.get("sync_every") or max(1, math.ceil(_hidden_steps(now, may_overlap=True)))
+    momentum = given.get("outer_momentum", 1 - 1 / horizon(now, steps))
+    is_prompt = given.get("delay_steps", delay_steps(now, steps)) <= _LEAD_DELAY * steps
+    is_slow = given.get("outer_lr", _outer_rate(momentum)) <= _LEAD_RATE
+    return now.islands > 1 and is_prompt and is_slow
 
 
 def affords_every_step(now: Situation) -> bool:
