@@ -26,8 +26,9 @@ class Row:
 AUTO_ROWS = (
     Row(4, 1, 0.003, 0.023),
     Row(4, 10, 0.017, 0.023),
-    Row(4, 30, 0.027, 0.03),
+    Row(4, 30, 0.019, 0.032),
     Row(4, 100, 0.077, 0.077),
+    Row(8, 30, 0.068, 0.068),
 )
 """The first row is from the study `small`, with a budget, and the others are from `lines`.
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
