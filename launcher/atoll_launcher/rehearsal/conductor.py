@@ -167,6 +167,8 @@ class Conductor:
         most = min(len(self._evidence.alone.steps()), script.free_steps or math.inf)
         with contextlib.suppress(_Late):
             self._wait(lambda: len(seen.steps()) >= most, min(until_s, self._faults_end_s()))
+        with contextlib.suppress(_Late):
+            self._wait(lambda: take.code is not None or self._are_timed(), self._faults_end_s())
 
     def _kill(self, scene: Scene) -> None:
         take, seen, script = self._take, self._take.seen, self._script
@@ -222,7 +224,10 @@ class Conductor:
             if self._is_ending() or 2 * left_s < spare_s:  # The code after the loop gets its turn.
                 self._wait(lambda: take.code is not None, until_s)
             else:
-                self._wait(lambda: len(seen.steps()) >= losses.AFTER_START, time.time() + spare_s)
+                self._wait(
+                    lambda: take.code is not None or len(seen.steps()) >= losses.AFTER_START,
+                    time.time() + spare_s,
+                )
         if take.code is None:
             self._pause(until_s)
             self._order_stop(until_s + script.export_s / 2)
@@ -302,6 +307,9 @@ class Conductor:
             if not (len(steps) > 2 if is_replica else any(one["round"] for one in reports)):
                 return False
         return True
+
+    def _are_timed(self) -> bool:
+        return all(len(self._take.seen.steps(one)) > timing.UNTIMED_STEPS for one in ISLANDS)
 
     def _peers_of(self, island: str) -> set[bytes]:
         with contextlib.suppress(LauncherError):

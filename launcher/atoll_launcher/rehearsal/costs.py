@@ -14,6 +14,7 @@ from atoll.planning.node import Fit, Node, Step, auto_choice, fit
 from atoll_launcher.rehearsal.evidence import ISLANDS, Evidence, Record
 from atoll_launcher.rehearsal.lines import Check, fail, left_open, ok, seconds, warn
 from atoll_launcher.rehearsal.scenes import why_missing
+from atoll_launcher.rehearsal.timing import UNTIMED_STEPS
 from atoll_launcher.watch.plain import rate_text, scaled_bytes
 
 _HIGH_SHARE = 0.25
@@ -164,5 +165,4 @@ def _leak(evidence: Evidence) -> str:
 
 
 def _timed(steps: Sequence[Record]) -> list[Record]:
-    """Leaves out a process's first two steps, which compile and allocate."""
-    return [one for one in steps[2:] if not math.isnan(one["script_s"])]
+    return [one for one in steps[UNTIMED_STEPS:] if not math.isnan(one["script_s"])]

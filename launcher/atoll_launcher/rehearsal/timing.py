@@ -11,6 +11,8 @@ from atoll_launcher.rehearsal.evidence import Record
 
 FIRST_STEP_SHARE = 0.6
 """A script that has taken no step after this part of the time leaves too little for the rest."""
+UNTIMED_STEPS = 2
+"""A process's first steps compile and allocate."""
 CUT_S = 14.0
 """An island is expelled after 5 to 12 s of an outage, and then has to come back."""
 _ACTIVE_S = 12.0

@@ -34,6 +34,8 @@ AUTO_ROWS = (
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
 STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 131_392
 
+_OTHER_MODELS = 1.3
+"""The study `deeper` lost 6.4 % where these rows give at most 5.0 %."""
 _BEYOND = 2 / 3
 """Beyond the last row the cost grows with this power of the steps, as between Auto's budgets."""
 _BY_TOKENS = 15.0
@@ -68,9 +70,8 @@ def auto_cost(*, islands: int, exchange_steps: float, steps: float) -> LossCost:
     """
     by_count = exchange_steps * STUDY_STEPS / steps
     factor = _by_islands(islands)
-    return LossCost(
-        low=factor * _read(by_count).low, high=factor * _read(max(by_count, exchange_steps)).high
-    )
+    high = _OTHER_MODELS * _read(max(by_count, exchange_steps)).high
+    return LossCost(low=factor * _read(by_count).low, high=factor * high)
 
 
 def method_cost(method: str, *, islands: int, every: int, steps: float) -> float:

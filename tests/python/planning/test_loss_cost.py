@@ -13,9 +13,14 @@ def cost(islands=4, exchange_steps=30, steps=STUDY_STEPS):
 @pytest.mark.parametrize("row", AUTO_ROWS)
 def test_a_measured_run_gets_its_row(row):
     found = cost(row.islands, row.exchange_steps)
-    assert found.middle == pytest.approx((max(0, row.low) + row.high) / 2, abs=1e-3)
+    assert found.low <= row.low + 1e-3
+    assert found.high == pytest.approx(1.3 * row.high, abs=1e-3)
     setting = {"islands": row.islands, "exchange_steps": row.exchange_steps}
     assert not list(loss_cost.extrapolations(params=STUDY_PARAMS, steps=STUDY_STEPS, **setting))
+
+
+def test_the_range_has_the_model_that_no_rule_was_chosen_with():
+    assert cost(steps=1500).low < 0.064 < cost(steps=1500).high
 
 
 def test_slower_lines_and_more_islands_cost_more():
@@ -34,7 +39,7 @@ def test_a_long_run_keeps_the_measured_cost_in_its_range_and_a_short_one_costs_m
 def test_a_row_of_more_islands_replaces_the_rule(monkeypatch):
     rows = (Row(4, 10, 0.01, 0.02), Row(4, 30, 0.02, 0.04), Row(8, 30, 0.08, 0.10))
     monkeypatch.setattr(loss_cost, "AUTO_ROWS", rows)
-    assert cost(8, 10).middle == pytest.approx(3 * 0.015)
+    assert cost(8, 10).middle == pytest.approx(3 * cost(4, 10).middle)
 
 
 def test_each_extrapolation_is_named():

@@ -19,6 +19,7 @@ def study(monkeypatch):
     rows = [(1, 0.003, 0.023), (10, 0.033, 0.033), (30, 0.051, 0.074)]
     monkeypatch.setattr(loss_cost, "AUTO_ROWS", tuple(loss_cost.Row(4, *row) for row in rows))
     monkeypatch.setattr(loss_cost, "_BY_TOKENS", 7.6)
+    monkeypatch.setattr(loss_cost, "_OTHER_MODELS", 1.0)
     monkeypatch.setenv("COLUMNS", "100")
 
 
