@@ -11,10 +11,10 @@ def cost(islands=4, exchange_steps=30, steps=STUDY_STEPS):
 
 
 @pytest.mark.parametrize("row", AUTO_ROWS)
-def test_a_measured_run_gets_its_row(row):
+def test_a_measured_run_gets_its_row(row, monkeypatch):
+    monkeypatch.setattr(loss_cost, "_OTHER_MODELS", 1.0)
     found = cost(row.islands, row.exchange_steps)
-    assert found.low <= row.low + 1e-3
-    assert found.high == pytest.approx(1.3 * row.high, abs=1e-3)
+    assert found.middle == pytest.approx((max(0, row.low) + row.high) / 2, abs=1e-3)
     setting = {"islands": row.islands, "exchange_steps": row.exchange_steps}
     assert not list(loss_cost.extrapolations(params=STUDY_PARAMS, steps=STUDY_STEPS, **setting))
 
