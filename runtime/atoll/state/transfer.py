@@ -363,7 +363,7 @@ class Transfer:
         if fetch.assembled(chunk, actual) if is_part else fetch.arrived(request, actual, now):
             self._collectives.activity.chunk_arrived()
             self._on_chunk(chunk)
-        elif not is_part and self._first_buffer == 1:  # An attachment may change within a version.
+        elif not is_part:
             logger.warning("holder %s served a corrupt chunk", request.holder.hex()[:8])
 
     def _drain(self) -> None:
