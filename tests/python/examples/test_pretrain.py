@@ -75,9 +75,7 @@ def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, m
     words.append(f"--checkpoints={tmp_path / 'saved'}")
     run = forked.run([*words, "--method", method], env=env, timeout=100)
     assert run.returncode == 0, run.stderr
-    first, last = (int(match[1]) for match in REPORT.finditer(run.stdout))
-    # NoLoCo has a quorum here, which may end a round early.
-    assert (first, last) == (2, 3) or (method, first, last) == ("noloco", 2, 4)
+    assert [match[1] for match in REPORT.finditer(run.stdout)] == ["2", "3"]
     host = torch.device("cpu")
     resumed = choose_method(arguments([]), host, str(tmp_path / "saved"))
     assert resumed == choose_method(arguments([f"--method={method}"]), host, None)

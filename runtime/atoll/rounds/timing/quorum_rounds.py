@@ -286,10 +286,12 @@ class QuorumRounds(Schedule):
         status = Status.OVERDUE if overdue else Status(0)
         if not (in_flight and in_flight[0].flight.done()):
             status |= Status.NO_RESULT
+        has_others = len(self.rounds.session.view.ids) > 1  # A lone island cannot be late.
         with self._changed:
             if self._attendance.is_called:
                 status |= Status.CALLED
-            if self._attendance.is_last_chance(time.monotonic(), own_step_s=self._own_step_s):
+            now_s = time.monotonic()
+            if has_others and self._attendance.is_last_chance(now_s, own_step_s=self._own_step_s):
                 status |= Status.LAST_CHANCE
         return Status(reduce(or_, self.rounds.vote.gather(Topic.LATE, status.value)))
 
