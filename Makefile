@@ -355,7 +355,7 @@ test-reach: $(package_stamp)  ## islands that others cannot dial, and paths that
 	@REACH_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/control/test_reach.py $(PYTEST_ARGS)
 
 .PHONY: test-rehearsal test-slurm
-test-rehearsal: $(package_stamp)  ## atoll rehearse on a broken script for each check, in about six minutes
+test-rehearsal: $(package_stamp)  ## atoll rehearse on a broken script for each check
 	@REHEARSAL_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/rehearsal $(PYTEST_ARGS)
 
 test-slurm: $(package_stamp)  ## ops/slurm.sbatch under a real Slurm of two nodes on this machine; needs root

@@ -144,8 +144,8 @@ def _outer_rate(momentum: float) -> float:
 
 
 def _affords_lead(now: Situation, given: Settings) -> bool:
-    """Returns whether the rounds that this line settles at have room for a lead. With a higher rate
-    or a longer delay, the outer step needs the damping that two bits give."""
+    """Returns whether the rounds that this line settles at have room for a lead. A higher rate
+    or a longer delay leaves the outer step less margin to its stable bound."""
     steps = given.get("sync_every") or max(1, math.ceil(_hidden_steps(now, may_overlap=True)))
     momentum = given.get("outer_momentum", 1 - 1 / horizon(now, steps))
     is_prompt = given.get("delay_steps", delay_steps(now, steps)) <= _LEAD_DELAY * steps
