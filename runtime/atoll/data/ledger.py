@@ -23,7 +23,7 @@ its own (`atoll.data.sites`).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from atoll.data.plan import Plan as Plan
@@ -404,7 +404,7 @@ def to_json(ledger: Ledger) -> dict[str, Any]:
     """Encodes a ledger as a JSON value."""
     plan = ledger.plan
     return {
-        "plan": None if plan is None else asdict(plan),
+        "plan": plan and {one.name: getattr(plan, one.name) for one in fields(plan)},
         "epoch": ledger.epoch,
         "pool": [list(span) for span in ledger.pool],
         "shares": _shares_to_json(ledger.shares),

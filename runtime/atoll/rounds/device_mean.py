@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     Read = Callable[[slice], torch.Tensor]
     """Returns up to a slab of a vector, on the accelerator."""
 
+_SMALL = 1 << 16
+"""A pass over fewer elements takes less time than its call."""
+
 
 class AcceleratorMean:
     """Runs one method's all-reduces, and owns their staging buffers."""
@@ -315,8 +318,8 @@ class AcceleratorMean:
         if not piece.contributions:
             sums.zero_()
         if waiting is not None:
-            # An eighth at a time keeps the temporaries small.
-            for total, owed in zip(sums.chunk(8), waiting.chunk(8), strict=True):
+            size = max(len(sums) // 8, _SMALL)  # This keeps the temporaries small.
+            for total, owed in zip(sums.split(size), waiting.split(size), strict=True):
                 is_sent = total != 0
                 total += owed.where(is_sent, 0).mul_(self._weight)
                 owed.masked_fill_(is_sent, 0)

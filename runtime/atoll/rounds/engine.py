@@ -206,18 +206,19 @@ class Rounds:
 
     def advance(self, steps: int | None) -> None:
         """Does what is due after `steps` inner steps of the round. None ends the round."""
-        for action in self.schedule.actions(steps):
-            match action:
-                case Do.STAGE:
-                    self.stage()
-                case Do.LAUNCH:
-                    self.launch()
-                case Do.ABSORB | Do.ABSORB_AT_ONCE:
-                    self.absorb()
-                case Do.BEGIN_ROUND:
-                    self.begin_round(self.running + 1)
-                case _:
-                    assert_never(action)
+        with self.shared.right_of_way:
+            for action in self.schedule.actions(steps):
+                match action:
+                    case Do.STAGE:
+                        self.stage()
+                    case Do.LAUNCH:
+                        self.launch()
+                    case Do.ABSORB | Do.ABSORB_AT_ONCE:
+                        self.absorb()
+                    case Do.BEGIN_ROUND:
+                        self.begin_round(self.running + 1)
+                    case _:
+                        assert_never(action)
 
     def stage(self, anchor: StateBuffer | None = None) -> Staged:
         """Captures Delta = theta - model for the next op. The model may change afterwards.
@@ -269,6 +270,7 @@ class Rounds:
 
         It changes neither the model nor the current state, so training can continue meanwhile.
         """
+        self.shared.right_of_way.yield_()
         began_s, state = time.monotonic(), self.shared.state
         self.exchange.adjust(staged.changed)
         self.outer_step.adjust(staged.changed)
@@ -309,7 +311,7 @@ class Rounds:
             self._writer.before_write(is_merge=True)
         if is_corrupt and not mid_step:
             self._heal(exchanged)
-        elif final:
+        elif final and self.ops.must_publish_after(staged):
             self.exchange.publish()
         if final and not (is_corrupt or mid_step):
             self.schedule.merge.apply(shared, staged, exchanged)  # writes to the model

@@ -20,6 +20,7 @@ T_co = TypeVar("T_co", covariant=True)
 _POLL_INTERVAL_S = 0.5
 """A waiting thread returns to the interpreter this often, so that Ctrl-C is noticed."""
 _EXIT_WAIT_S = 3.0
+_YIELDING_S = 0.03
 _ends_of_tasks: weakref.WeakSet[threading.Event] = weakref.WeakSet()
 
 
@@ -38,6 +39,32 @@ class Flight(Protocol[T_co]):
 
     def result(self) -> T_co:
         """Waits for the computation, and returns its value or raises its exception."""
+
+
+class RightOfWay:
+    """Keeps background work from beginning while the loop is between two steps.
+
+    Each call into torch hands the interpreter lock to a thread that wants it. The loop's part would
+    take half as long again, and the accelerator has nothing to do meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self._is_free = threading.Event()
+        self._is_free.set()
+
+    def __enter__(self) -> None:
+        self._is_free.clear()
+
+    def __exit__(self, *_: object) -> None:
+        self.give_up()
+
+    def give_up(self) -> None:
+        """Call it before the loop waits for background work."""
+        self._is_free.set()
+
+    def yield_(self) -> None:
+        """Waits for the loop, but not for one that is busy with something long."""
+        self._is_free.wait(_YIELDING_S)
 
 
 class Inline(Generic[T]):

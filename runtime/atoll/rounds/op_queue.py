@@ -57,6 +57,17 @@ class OpQueue:
         """Returns whether this process has begun an op."""
         return self.launched != self._first or self.staged is not None
 
+    def must_publish_after(self, absorbed: Staged) -> bool:
+        """Returns whether the state that an op has left must be served.
+
+        Once the next op has ended, no island can enter before it, and a corrupt one heals from a
+        later state. A served state holds buffers that the next round needs, so it is replaced at
+        least four times a round, and always at its end.
+        """
+        is_passing = bool(self.in_flight) and self.in_flight[0].flight.done()
+        is_due = absorbed.fragment % max(1, self._shared.fragments // 4) == 0
+        return is_due or not is_passing or self._shared.session.has_joiners
+
     def blank(self, *, late: bool = False) -> Staged:
         """Returns a contribution of weight 0 to the next op, with its buffer and its settings."""
         shared = self._shared
@@ -99,6 +110,7 @@ class OpQueue:
         op, session = self.in_flight.popleft(), self._shared.session
         op.staged.is_oldest.set()
         if waits := not op.flight.done():
+            self._shared.right_of_way.give_up()
             session.report(phase="exchanging")
         try:
             yield op

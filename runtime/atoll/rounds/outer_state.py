@@ -359,11 +359,9 @@ class OuterState:
         With `keeps_former`, a peer that is fetching the previous state can still finish, and this
         waits for the write-back. Otherwise the tensors are empty until that ends, and peers retry.
         """
-        import torch
-
         self._publisher = weakref.ref(engine)
         encoded, lease = encode(manifest), self.lend(host_only=True)
-        homes = [x.view(torch.uint8) for buffer in self.current for x in buffer.home.values()]
+        homes = [vector for buffer in self.current for vector in buffer.home_bytes]
         version, wait = self.withdraw(), self.write_back()
 
         def serve(tensors: list[torch.Tensor]) -> None:

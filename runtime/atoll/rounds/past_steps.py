@@ -4,7 +4,7 @@ Every outer step changes the whole state, but the exchanged mean is only a fract
 member serves the means as attachments, in pieces that can be fetched row by row. One more
 attachment lists them, and holds the member's `STATUS`. `atoll.rounds.joining` is the other side.
 
-Thread: any. Each mean is packed in a separate thread.
+Thread: any. The means are packed in the thread `atoll-past`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ import math
 import struct
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator import host_memory
-from atoll.accelerator.threads import DeviceThread
+from atoll.accelerator.threads import on_this_device
 from atoll.errors import AtollError
 from atoll.rounds.joining.routes import ROW_NUMEL, ListedStep, StepTable, mark_of
 from atoll.rounds.outer_state import digest_of
@@ -29,7 +30,7 @@ from atoll.state.manifest import bytes_of, digest
 from atoll.vectors.lossless import packed_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     import torch
 
@@ -85,6 +86,8 @@ class PastSteps:
         self._lock = threading.Lock()
         self._steps: dict[int, tuple[ListedStep, int]] = {}  # with their bytes, by place
         self._packing: list[int] = []  # op indices
+        # A daemon thread would abort the process if the interpreter ended while it packs.
+        self._packer = ThreadPoolExecutor(1, "atoll-past")
         self._put_list()
 
     def are_wanted(
@@ -135,20 +138,24 @@ class PastSteps:
         result: torch.Tensor,
         *,
         alone: bool,
+        is_awaited: bool,
+        begin: Callable[[], None],
         changed: Settings,
         unread: Sequence[int] = (),
     ) -> None:
         """Records that `result` took a fragment's state from `before` to `after`.
 
         `result` is the mean in fp32, or its encoding in uint8, and must not change afterwards. If
-        this island was `alone`, no codec has rounded an fp32 mean. See `StepTable` for the rest.
+        this island was `alone`, no codec has rounded an fp32 mean. If the step `is_awaited` by a
+        joiner, the next published state says that it is being packed. The packing calls `begin`
+        first. See `StepTable` for the rest.
         """
         is_exact = result.is_floating_point() and (alone or self._codec == OWN_FORMAT)
         codec = None if is_exact else changed.get("codec", self._codec)
-        states = mark_of(digest_of(before)), mark_of(digest_of(after))
 
         def pack() -> None:
             try:
+                begin()
                 pieces = [result]
                 if codec != OWN_FORMAT:
                     pieces = packed_rows(result, codec, before[0].nbytes // 4, ROW_NUMEL)
@@ -161,6 +168,7 @@ class PastSteps:
                     changed=dict(changed),
                 )
                 text = json.dumps(asdict(table), sort_keys=True, separators=(",", ":")).encode()
+                states = mark_of(digest_of(before)), mark_of(digest_of(after))
                 listed = ListedStep(op_index, fragment, *states, len(text), digest(text))
                 self._serve(listed, [_tensor_of(text), *pieces])
             finally:
@@ -170,16 +178,15 @@ class PastSteps:
 
         with self._lock:
             self._packing.append(op_index)
-            self._put_list()
-        # A daemon thread would abort the process if the interpreter ended in the middle of this.
-        DeviceThread(target=pack, name="atoll-past", daemon=False).start()
+            if is_awaited:
+                self._attachments.set(LIST_PLACE, *self._list())
+        self._packer.submit(on_this_device(pack)).add_done_callback(Future.result)  # logs a failure
 
     def _serve(self, step: ListedStep, parts: list[torch.Tensor]) -> None:
         import torch
 
         data = torch.cat(parts, out=host_memory.zeros(sum(map(len, parts)), dtype=torch.uint8))
-        with contextlib.suppress(AtollError):  # The session has ended.
-            self._attachments.put(place_of(step.op_index), {}, data)  # It hashes, so is not locked.
+        self._attachments.set(place_of(step.op_index), {}, data)  # It hashes, so is not locked.
         with self._lock:
             self._steps[place_of(step.op_index)] = step, len(data)
             while sum(nbytes for _, nbytes in self._steps.values()) > self._max_bytes:
@@ -188,14 +195,16 @@ class PastSteps:
                 self._attachments.clear(oldest)
 
     def _put_list(self) -> None:
+        with contextlib.suppress(AtollError):  # The session has ended.
+            self._attachments.put(LIST_PLACE, *self._list())
+
+    def _list(self) -> tuple[dict[str, Any], torch.Tensor]:
         values = {
             "listed": [step for step, _ in self._steps.values()],
             "packing": list(self._packing),
             "line_bytes_per_s": self._line_bytes_per_s,
         }
-        status = STATUS.pack(bool(self._packing), self._busy_s)
-        with contextlib.suppress(AtollError):  # The session has ended.
-            self._attachments.put(LIST_PLACE, values, _tensor_of(status))
+        return values, _tensor_of(STATUS.pack(bool(self._packing), self._busy_s))
 
 
 def _tensor_of(data: bytes) -> torch.Tensor:

@@ -26,6 +26,7 @@ from atoll.job.state import JobState
 from atoll.model import shapes
 from atoll.rounds.any_theta import AnyTheta, has_trained
 from atoll.rounds.attached_model import AttachedModel
+from atoll.rounds.exchange_thread import RightOfWay
 from atoll.rounds.joining.draft import Draft, Replayable
 from atoll.rounds.joining.intake import Intake
 from atoll.rounds.joining.one_version import OneVersion
@@ -155,6 +156,7 @@ class SharedOuter(JobState):
         self._sweep: Sweep | None = None
         self.read_checkpoint: ReadCheckpoint | None = None
         """Gives the first fetch a head start."""
+        self.right_of_way = RightOfWay()
         self.is_model_stale = False  # the last op has not been applied to the model
 
     # --- called by the engine ---------------------------------------------------------------------
@@ -198,6 +200,8 @@ class SharedOuter(JobState):
                     after.entries,
                     exchanged.result,
                     alone=len(exchanged.members) == 1,
+                    is_awaited=self.session.has_joiners,
+                    begin=self.right_of_way.yield_,
                     changed=staged.changed,
                     unread=[*map(self.kinds.index, self._step.unread(staged.changed))],
                 )

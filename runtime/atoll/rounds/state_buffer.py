@@ -9,6 +9,7 @@ Thread: whichever owns the buffer. Any thread may read `host` once the write-bac
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from atoll.rounds.exchange_thread import Background, Flight
@@ -74,6 +75,13 @@ class StateBuffer:
     def nearest_theta(self) -> torch.Tensor:
         """Theta on the accelerator if it is there, valid until the fragment's next op starts."""
         return (self.on_device or self.host)["theta"]
+
+    @cached_property
+    def home_bytes(self) -> list[torch.Tensor]:
+        """The home's vectors as uint8. Every op publishes those of all fragments."""
+        import torch
+
+        return [vector.view(torch.uint8) for vector in self.home.values()]
 
     @property
     def host(self) -> Vectors:

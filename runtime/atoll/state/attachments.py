@@ -19,6 +19,7 @@ import functools
 import struct
 import threading
 import time
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
@@ -100,20 +101,24 @@ class AttachmentPublisher:
             self._publish()
 
     def put(self, place: int, values: dict[str, Any], data: torch.Tensor) -> None:
-        """Sets the attachment at `place` and publishes it.
+        """Works like `set`, and publishes the attachment."""
+        self.set(place, values, data)
+        with self._lock:
+            if self._shared is not None:
+                self._publish()
+
+    def set(self, place: int, values: dict[str, Any], data: torch.Tensor) -> None:
+        """Sets the attachment at `place`. Peers see it after the next `put` or `publish`.
 
         Args:
             values: JSON values that describe it.
             data: [n] uint8, on the host. It must not be modified afterwards.
         """
-
         buffers = _encode_attachment(values, bytes_of(data) if data.numel() else _NO_DATA)
         with self._lock:
             missing = range(len(self._attachments), max(RESERVED_PLACES, place + 1))
             self._attachments += [_unused() for _ in missing]
             self._attachments[place] = buffers
-            if self._shared is not None:
-                self._publish()
 
     def clear(self, place: int) -> None:
         """Removes the attachment at `place`. Peers see this after the next `put` or `publish`."""
@@ -134,7 +139,7 @@ class AttachmentPublisher:
     def _publish(self) -> None:
         assert self._shared is not None
         op_number, buffers, keep_alive = self._shared
-        extra = [buffer for place in self._attachments for buffer in place]
+        extra = [*chain.from_iterable(self._attachments)]
         self._engine().publish(
             op_number, [*buffers, *extra], (*keep_alive, extra), self._keeps_former
         )

@@ -232,14 +232,14 @@ class Fragment:
         import torch
 
         remote.edit(self._parameters_read, overwrites=alpha == 0 and not self._has_strips)
-        same_device = self._is_on_same_device(flat)
-        if alpha == 0 and same_device and all(local.is_contiguous() for local in self._locals()):
-            passes.hand_out(flat, self._placements(self._locals()))
+        same_device, locals_ = self._is_on_same_device(flat), self._locals()
+        if alpha == 0 and same_device and all(local.is_contiguous() for local in locals_):
+            passes.hand_out(flat, self._placements(locals_))
             self._remainders = None
             return
         if not same_device and self._copies is not None:
             flat, same_device = self._copies.to_device(flat), True
-        locals_, views, remainders = self._locals(), self._views(flat), []
+        views, remainders = self._views(flat), []
         is_fp32 = self._dtype_runs == [(slice(0, self.numel), torch.float32)]
         # Without a buffer for copies, the parameters cross the bus one by one.
         for part in [slice(None)] if same_device else [slice(i, i + 1) for i in range(len(views))]:
