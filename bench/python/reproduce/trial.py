@@ -82,7 +82,7 @@ def main(trial: Trial, tokens: Path, result: Path, address: str, number: int) ->
     torch.manual_seed(trial.seed)
     model = make_model(scale, device)
     inner = pretrain.make_optimizer(model, arm.inner, trial.lr)
-    if scale.pretrained:  # With so few tokens in a step, AdamW takes most of its time.
+    if arm.inner == "adamw":  # With few tokens in a step, AdamW takes much of its time.
         inner.param_groups[0]["fused"] = True
     batch_size, curve, steps_s, kill_at = scale.batch // arm.islands, [], [], None
     choices: list[str] = []

@@ -17,6 +17,8 @@ SLOW = "slow"
 OUTER_GAIN = "outer_gain"
 """A policy may add this setting: the factor by which the outer step lengthens a steady Delta.
 Weight decay and beta2 treat it like `inner_gain`."""
+FRESH = "fresh"
+"""A policy may add this setting: the newest gradient's part in the steps of torch's Adam."""
 LEAD = "lead"
 """A policy may add this setting: a factor on what an island sends in two bits, which makes up for
 the part of a Delta that they drop. Error feedback takes any excess back."""

@@ -3,7 +3,7 @@ A method with a gain also ramps the rate of an Adam that begins without moments 
 
 The rate is scaled only while the optimizer steps. Schedules, scripts, their closures and hooks, and
 checkpoints see their own value, so the factor applies exactly once however the rate is computed.
-The same holds for the beta2 that goes with a gain.
+The same holds for the beta2 that goes with a gain, and for the beta1 of `damping`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from __future__ import annotations
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
-from atoll.course.settings import OUTER_GAIN, Adjustable, Settings
+from atoll.course.settings import FRESH, OUTER_GAIN, Adjustable, Settings
+from atoll.job import damping
 from atoll.model import remote
 from atoll.model.optimizers import (
     averages_squares,
@@ -63,7 +64,8 @@ class RateScale(Adjustable):
         self.include(inner, has_gain=lambda: True)
         self._scale = 1.0
         self._gain: float | None = None
-        self._outer_gain = 1.0
+        self._outer_gain, self._fresh = 1.0, 0.0
+        self._damped: list[dict[str, Any]] = []  # the groups of the running step
         self._own: list[tuple[dict[str, Any], str, Any, Any]] = []  # with the scaled value
         self._ramped: dict[int, int] = {}  # the steps taken so far, by the optimizer's id
 
@@ -81,13 +83,13 @@ class RateScale(Adjustable):
     def adjust(self, changed: Settings) -> None:
         self._scale = changed.get("lr_scale", self._scale)
         self._gain = changed.get("inner_gain")
-        self._outer_gain = changed.get(OUTER_GAIN, 1.0)
+        self._outer_gain, self._fresh = changed.get(OUTER_GAIN, 1.0), changed.get(FRESH, 0.0)
         self._hook()
 
     def release(self) -> None:
         """Leaves the optimizers' steps as they would be without a method."""
         self._scale, self._gain, self._ramped, self._job = 1.0, None, {}, None
-        self._outer_gain = 1.0
+        self._outer_gain, self._fresh = 1.0, 0.0
 
     def ramp_fresh(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Begins a ramp for those that have no moments, neither now nor at their next step."""
@@ -102,11 +104,12 @@ class RateScale(Adjustable):
         self._hook()
 
     def _hook(self) -> None:
-        is_needed = {self._scale, self._gain or 1, self._outer_gain} != {1} or bool(self._ramped)
+        is_scaled = {self._scale, self._gain or 1, self._outer_gain} != {1}
+        is_needed = is_scaled or bool(self._ramped or self._fresh)
         while (is_needed or (self._job is not None and self._job.may_overrule)) and self._unhooked:
             optimizer, hook = self._unhooked.pop()
             before = optimizer.register_step_pre_hook(hook)
-            after = optimizer.register_step_post_hook(self._restore)
+            after = optimizer.register_step_post_hook(self._after_inner_step)
             self._hooked.append((optimizer, before.id, after.id))
         self.after_step()
 
@@ -160,6 +163,9 @@ class RateScale(Adjustable):
                 values["weight_decay"] = group["weight_decay"] * (1 / whole_gain)
             match group.get("betas"):
                 case (beta1, float(beta2)) if has_beta2:
+                    if self._fresh and has_gain and damping.can_damp(optimizer, group):
+                        beta1 = damping.damped_beta1(beta1, self._fresh)
+                        self._damped.append(group)
                     values["betas"] = beta1, beta2_for(beta2, whole_gain)
                     if ramp_step:
                         values["lr"] *= 1 - float(beta1) ** ramp_step
@@ -175,7 +181,13 @@ class RateScale(Adjustable):
         self._ramped[id(optimizer)] = taken + 1
         return taken + 1
 
-    def _restore(self, *_: object) -> None:
+    def _after_inner_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        for group in self._damped:
+            damping.restore_momentum(optimizer, group, self._fresh)
+        self._restore()
+
+    def _restore(self) -> None:
+        self._damped.clear()
         while self._own:
             group, key, own, scaled = self._own.pop()
             group[key] = own if group[key] is scaled else _unscaled(group[key], own, scaled)

@@ -17,6 +17,8 @@ import atoll
 from atoll.checkpoint.strips import Rows, rows_in
 from atoll.course.settings import check
 from atoll.course.stability import largest_stable_lr
+from atoll.course.state import Course
+from atoll.course.work import Work
 from atoll.errors import MisuseError
 from atoll.export.trained import load_newest
 from atoll.methods.auto import decisions, forecast, recipe
@@ -132,6 +134,39 @@ def test_an_assumed_line_gets_the_choices_of_a_measured_one(cost):
 def test_only_a_low_rate_and_a_short_delay_get_a_lead(cost, fragments, given, lead):
     rounds = rounds_of(2400, cost, largest=1 / fragments, given=given)
     assert {one.get("lead") for one in rounds if one["outer_momentum"]} == {lead}
+
+
+@pytest.mark.parametrize(
+    ("cost", "options", "is_damped"),
+    [
+        (30, {}, True),
+        (30, {"given": {"inner_gain": 1}}, False),
+        (30, {"is_normalized": False}, False),
+        (30, {"speeds": [1]}, False),
+    ],
+)
+def test_adam_is_damped_where_islands_drift_apart(cost, options, is_damped):
+    rounds = rounds_of(2400, cost, largest=1 / 16, **options)
+    assert ("fresh" in rounds[len(rounds) // 2]) == is_damped
+
+
+@pytest.mark.parametrize(
+    ("fragments", "given", "plain"), [(16, {}, 2), (1, {}, 1), (16, {"outer_lr": 0.7}, 0)]
+)
+def test_each_fragments_last_exchange_takes_the_plain_mean(fragments, given, plain):
+    rounds = rounds_of(2400, 30, largest=1 / fragments, given=given)[-5:]
+    is_plain = [(one["outer_lr"], one["outer_momentum"]) == (1, 0) for one in rounds]
+    assert is_plain == [False] * (5 - plain) + [True] * plain
+
+
+def test_a_loop_for_each_pass_loses_its_momentum_only_once():
+    policy, memory, momenta = AutoPolicy(given={"sync_every": 30}), {}, []
+    for round_ in range(1, 100):
+        goal = Work(steps=(round_ // 25 + 1) * 750)
+        course = Course(done=Work(steps=30 * round_ - 1), goal=goal, memory=memory)
+        chosen, memory = policy.choose(course, [], round_=round_, islands=4)
+        momenta.append(chosen["outer_momentum"])
+    assert [round_ for round_, one in enumerate(momenta, 1) if not one] == [24]
 
 
 def test_results_may_arrive_later_beside_a_joiner():

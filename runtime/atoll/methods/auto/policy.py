@@ -24,6 +24,9 @@ _SLOWER = 1.4
 """An island takes fewer steps if its steps last this many times as long as the fastest's."""
 _FIRST_ROUNDS = 2
 """These rounds are planned before any report."""
+_ENDING_ROUNDS = 4
+"""A job that goes on for so many rounds after its expected end has a loop for each pass. It keeps
+its momentum at their ends."""
 _LEAST_PACE = 0.3
 """However much joiners have fetched, exchanges go on at this part of the budget's mean pace. That
 is about half of the pace planned for the end of a run."""
@@ -83,6 +86,9 @@ class AutoPolicy:
         is_known = islands > 1 and len(memory["exchanges"]) == _HISTORY
         codec = given.get("codec", recipe.FINE if is_roomy and is_known else recipe.COARSE)
         chosen = {**recipe.choose(self._with_codec(now, memory, codec), given), "codec": codec}
+        last = recipe.for_last_exchange(now, chosen, given)
+        if last and round_ < memory.setdefault("ending", round_) + _ENDING_ROUNDS:
+            chosen |= last
         is_timed = not self.has_quorum and self.assumed_steps is None
         if is_timed and (slow := _slow_steps(memory["steps"], chosen["sync_every"])):
             chosen[SLOW] = slow

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from atoll.course.settings import LEAD, OUTER_GAIN, Settings
+from atoll.course.settings import FRESH, LEAD, OUTER_GAIN, Settings
 from atoll.rounds.schedule import ops_at_once
 
 COARSE, FINE = "two_bit", "int8"
@@ -65,6 +65,8 @@ _LEAD = 1.25
 """Two bits keep 0.88 of a normal vector, and a Delta is rounded twice. Error feedback brings the
 rest a round late, which an outer momentum makes costly."""
 _LEAD_RATE, _LEAD_DELAY = 0.85, 1 / 8
+_FRESH = 0.25
+"""See `job.damping`. Parts from 0.15 to 0.35 did about equally well."""
 _MOST_GAIN = 2.0
 """This is the gain of four islands. Larger ones are not measured."""
 
@@ -127,6 +129,7 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
     has_gain = momentum and now.is_normalized and given.get("inner_gain") != 1
     return {
         **({OUTER_GAIN: round(max(1.0, rate / (1 - momentum)), 2)} if has_gain else {}),
+        **({FRESH: _FRESH} if has_gain and now.islands > 1 else {}),
         **({LEAD: _LEAD} if momentum and _affords_lead(now, given) else {}),
         "sync_every": steps,
         "delay_steps": delay,
@@ -135,6 +138,18 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         "inner_gain": round(max(1.0, missing_gain(now) * (1 - momentum) / rate), 1),
         **given,
     }
+
+
+def for_last_exchange(now: Situation, chosen: Settings, given: Settings) -> dict[str, float]:
+    """Returns what replaces the outer step's settings if the round has a fragment's last exchange.
+
+    A momentum looks ahead, and later steps correct where it overshoots. None follow here, so the
+    islands' mean is the better model. Fragments that take turns end in the next round.
+    """
+    ahead = chosen["sync_every"] * (2 if now.fragments > 1 and chosen["delay_steps"] else 1)
+    is_last = now.total_steps is not None and now.step + ahead >= now.total_steps
+    is_free = chosen["outer_momentum"] and not given.keys() & {"outer_lr", "outer_momentum"}
+    return {"outer_lr": 1.0, "outer_momentum": 0.0} if is_last and is_free else {}
 
 
 def _outer_rate(momentum: float) -> float:
