@@ -140,6 +140,8 @@ def test_only_a_low_rate_and_a_short_delay_get_a_lead(cost, fragments, given, le
     ("cost", "options", "is_damped"),
     [
         (30, {}, True),
+        (1, {}, True),
+        (0.01, {}, False),
         (30, {"given": {"inner_gain": 1}}, False),
         (30, {"is_normalized": False}, False),
         (30, {"speeds": [1]}, False),

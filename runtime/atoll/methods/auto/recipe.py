@@ -65,8 +65,9 @@ _LEAD = 1.25
 """Two bits keep 0.88 of a normal vector, and a Delta is rounded twice. Error feedback brings the
 rest a round late, which an outer momentum makes costly."""
 _LEAD_RATE, _LEAD_DELAY = 0.85, 1 / 8
-_FRESH = 0.25
-"""See `job.damping`. Parts from 0.15 to 0.35 did about equally well."""
+_FRESH, _DAMPED_STEPS = 0.25, 4
+"""See `job.damping`. Parts from 0.15 to 0.35 did about equally well. Shorter rounds are not
+measured, and leave an island's model little time to drift."""
 _MOST_GAIN = 2.0
 """This is the gain of four islands. Larger ones are not measured."""
 
@@ -126,10 +127,12 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         rounds = min(rounds, _MOST_LATE_HORIZON)
     momentum = given.get("outer_momentum", round(1 - 1 / rounds, 2))
     rate = given.get("outer_lr", _outer_rate(momentum))
-    has_gain = momentum and now.is_normalized and given.get("inner_gain") != 1
+    may_adapt = now.is_normalized and given.get("inner_gain") != 1
+    has_gain = may_adapt and momentum
+    is_damped = may_adapt and now.islands > 1 and steps >= _DAMPED_STEPS
     return {
         **({OUTER_GAIN: round(max(1.0, rate / (1 - momentum)), 2)} if has_gain else {}),
-        **({FRESH: _FRESH} if has_gain and now.islands > 1 else {}),
+        **({FRESH: _FRESH} if is_damped else {}),
         **({LEAD: _LEAD} if momentum and _affords_lead(now, given) else {}),
         "sync_every": steps,
         "delay_steps": delay,
