@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     """Returns up to a slab of a vector, on the accelerator."""
 
 _SMALL = 1 << 16
-"""A pass over fewer elements takes less time than its call."""
+"""On the host, a pass over fewer elements takes less time than its call."""
 
 
 class AcceleratorMean:
@@ -318,8 +318,9 @@ class AcceleratorMean:
         if not piece.contributions:
             sums.zero_()
         if waiting is not None:
-            size = max(len(sums) // 8, _SMALL)  # This keeps the temporaries small.
-            for total, owed in zip(sums.split(size), waiting.split(size), strict=True):
+            # An eighth at a time keeps the temporaries small.
+            parts = 1 if sums.is_cpu and len(sums) <= _SMALL else 8
+            for total, owed in zip(sums.chunk(parts), waiting.chunk(parts), strict=True):
                 is_sent = total != 0
                 total += owed.where(is_sent, 0).mul_(self._weight)
                 owed.masked_fill_(is_sent, 0)
