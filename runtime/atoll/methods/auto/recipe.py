@@ -45,7 +45,7 @@ members wait for the means that it lacks when it enters."""
 _SHARING = 1.6
 """An exchange takes this much longer beside a joiner, which yields the line for 0.7 of its usual
 time and then takes two thirds."""
-_START = 0.02
+_START = 0.01
 """In this first part of a run islands drift apart fastest, so rounds are shorter than the line
 hides. They grow with the root of the time, which at most doubles the time of this part."""
 _GROWTH = 4
