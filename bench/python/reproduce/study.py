@@ -37,14 +37,16 @@ from coordinating import coordinating
 from studies import ARMS, STUDIES, Scale, Trial, trials_of
 
 
-async def train(trial: Trial, tokens: Path) -> summary.Result | None:
+async def train(trial: Trial, tokens: Path, *, compiles: bool) -> summary.Result | None:
     """Runs one job. If an island fails unasked, there is no result."""
     async with coordinating("study", trial.arm.islands) as coordinator:
         with tempfile.NamedTemporaryFile() as file:
 
             def start(number: int) -> multiprocessing.Process:
                 arguments = (trial, tokens, Path(file.name), coordinator.address, number)
-                process = multiprocessing.Process(target=island.main, args=arguments)
+                process = multiprocessing.Process(
+                    target=island.main, args=arguments, kwargs={"compiles": compiles}
+                )
                 process.start()
                 return process
 
@@ -63,7 +65,9 @@ async def train(trial: Trial, tokens: Path) -> summary.Result | None:
             return json.load(file) | {"kills": kills}
 
 
-async def run_all(trials: list[Trial], tokens: Path, results: Path, jobs: int) -> bool:
+async def run_all(
+    trials: list[Trial], tokens: Path, results: Path, *, jobs: int, compiles: bool
+) -> bool:
     """Appends the missing results to their file. Returns whether all trials have one."""
     limiter = asyncio.Semaphore(jobs)
     known = [one["trial"] for one in summary.read(results) if one["tokens"] == tokens.name]
@@ -71,7 +75,7 @@ async def run_all(trials: list[Trial], tokens: Path, results: Path, jobs: int) -
     async def run(trial: Trial) -> bool:
         async with limiter:
             began_s = time.monotonic()
-            result = await train(trial, tokens)
+            result = await train(trial, tokens, compiles=compiles)
         outcome = "FAILED" if result is None else f"{summary.loss_of(result):.4f}"
         print(f"{trial.name}: {outcome} after {time.monotonic() - began_s:.0f} s", flush=True)
         if result is not None:
@@ -99,6 +103,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rates", type=float, nargs="+")
     parser.add_argument("--seeds", type=int, nargs="+")
     parser.add_argument("--jobs", type=int, default=1, help="jobs at a time")
+    parser.add_argument("--compile", action="store_true", help="saves a third of a CPU's time")
     parser.add_argument("--out", type=Path, default=ROOT / "build-study", help="for the results")
     parser.add_argument("--cache", type=Path, default=ROOT / "build-study", help="for the tokens")
     return parser.parse_args()
@@ -116,7 +121,8 @@ def main() -> int:
     path, is_complete = arguments.out / f"{arguments.study}.jsonl", True
     if trials := trials_of(study):
         tokens = text.prepare(arguments.text, study.scale, arguments.cache)
-        is_complete = asyncio.run(run_all(trials, tokens, path, max(1, arguments.jobs)))
+        how = {"jobs": max(1, arguments.jobs), "compiles": arguments.compile}
+        is_complete = asyncio.run(run_all(trials, tokens, path, **how))
     timed = path.with_suffix(".steps.json")
     if any(one.arm.longer > 1 for one in trials) and not timed.exists():
         time_steps(study.scale, timed)

@@ -73,7 +73,17 @@ def time_step(scale: Scale, islands: int) -> float:
     return round(statistics.median(seconds), 5)
 
 
-def main(trial: Trial, tokens: Path, result: Path, address: str, number: int) -> None:
+def compile_whole(model: torch.nn.Module, x: torch.Tensor) -> None:
+    """Compiles the model for batches like `x` before the island joins. Others run as they are."""
+    model.compile(dynamic=False)
+    model(x, x.clone()).backward()
+    model.zero_grad()
+    torch.compiler.set_stance("eager_on_recompile")
+
+
+def main(
+    trial: Trial, tokens: Path, result: Path, address: str, number: int, *, compiles: bool
+) -> None:
     scale, arm = trial.scale, trial.arm
     os.environ["LOCAL_RANK"] = str(number)
     device = pretrain.join_processes()
@@ -85,6 +95,8 @@ def main(trial: Trial, tokens: Path, result: Path, address: str, number: int) ->
     if arm.inner == "adamw":  # With few tokens in a step, AdamW takes much of its time.
         inner.param_groups[0]["fused"] = True
     batch_size, curve, steps_s, kill_at = scale.batch // arm.islands, [], [], None
+    if compiles:
+        compile_whole(model, held_out[0][:batch_size].clone())
     choices: list[str] = []
     rounds: dict[int, Settings] = {}
     settings = {"coordinator": address, "job": "study", "island": f"island-{number}"}
