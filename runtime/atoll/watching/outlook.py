@@ -189,10 +189,11 @@ class Outlook:
             return None
         has_scale = first >= _LEAST_FIRST and not (self._was_negative or self._has_rivals)
         has_grown = now.size > _GROWN * self._first_size
-        usual = max([first, median(opening)] if opening else [first])
+        usual, above = max([first, median(opening)] if opening else [first]), _WORSE * abs(first)
         if has_grown and self._thrown_at > 0 and min(last) > _FAR_WORSE * abs(first):
             thrown = min(int(self._thrown_since), rise.began.round if rise else now.round)
             since = max([thrown, *(p.round + 1 for p in self._curve.points if p.loss <= first)])
+            above = abs(first)  # Such weights have not recovered while the first ones are better.
         elif has_scale and min(last) > _WORSE * first and self._has_jumped(opening):
             since = self._first_round
         elif has_scale and rise is None and min(last) > _ABSURD * usual:
@@ -203,7 +204,7 @@ class Outlook:
             f"The model is far worse than at its start since round {since}: the loss began at "
             f"{first:.4g}, and reached {last[-1]:.4g}"
         )
-        return Ruin(since, text, _WORSE * abs(first))
+        return Ruin(since, text, above)
 
     def _has_jumped(self, opening: Sequence[float]) -> bool:
         """Returns whether all losses soon after the first lie too far above it for chance."""
