@@ -7,7 +7,7 @@ import signal
 import time
 from dataclasses import replace
 
-from atoll.membership.messages import JOB_STOPPED, Departure
+from atoll.membership.messages import COMPLETE, JOB_STOPPED, Departure
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.islands import supervisor_events as sv
 from atoll_launcher.islands.announcer import Announcer
@@ -56,7 +56,9 @@ class ExitReports:
 
     def on_exit(self, ended: Exit) -> None:
         """Handles the exit of an island's processes on this machine."""
-        if ended.error.startswith(JOB_STOPPED) and not self._stopping.is_job_stopped:
+        if ended.error == f"{JOB_STOPPED}: {COMPLETE}":  # It was still waiting to join.
+            self._feed(sv.JobComplete())
+        elif ended.error.startswith(JOB_STOPPED) and not self._stopping.is_job_stopped:
             self._stopping.on_job_stopped()  # The coordinator may be gone before its event arrives.
         self._history.last_exits[ended.island] = LastExit(exit=ended, unix_s=time.time())
         self._history.exits[ended.island] = ended

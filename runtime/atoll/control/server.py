@@ -48,12 +48,12 @@ from atoll.membership.events import (
     StreamLost,
 )
 from atoll.membership.messages import (
+    COMPLETE,
     CoordinatorMessage,
     NotLeader,
     Refused,
     Register,
 )
-from atoll.membership.state import COMPLETE
 from atoll.pace import Pace
 from atoll.pb import control_pb2 as pb
 from atoll.trust.exposure import is_loopback

@@ -16,6 +16,7 @@ PROTOCOL_VERSION = 5
 
 JOB_STOPPED = "the job was stopped"
 """Begins the message of `JobStopped`, by which a launcher tells a stop from a failure."""
+COMPLETE = "the job is complete; start a new one to train more"
 
 PeerId = bytes
 """16 random bytes."""

@@ -6,6 +6,7 @@ from atoll.membership import trainings
 from atoll.membership.absences import REMOVED
 from atoll.membership.max_rates import send_max_rate
 from atoll.membership.messages import (
+    COMPLETE,
     PROTOCOL_VERSION,
     Departure,
     DrainNotice,
@@ -20,7 +21,7 @@ from atoll.membership.messages import (
 from atoll.membership.outage import on_return
 from atoll.membership.records import Peer, Phase
 from atoll.membership.regrouping import make_room
-from atoll.membership.state import COMPLETE, State
+from atoll.membership.state import State
 from atoll.membership.view_change import install_message, on_installed
 
 

@@ -17,6 +17,7 @@ from atoll.membership.events import (
     Snapshot,
 )
 from atoll.membership.messages import (
+    COMPLETE,
     CoordinatorMessage,
     Departure,
     Expelled,
@@ -43,7 +44,6 @@ from atoll.membership.state_parts import (
 SKIPPED_EVENTS = 1_000_000
 """A restart skips this many event numbers, more than are used between two snapshots."""
 PREVIOUS_RUN = "its process ended with the previous run"
-COMPLETE = "the job is complete; start a new one to train more"
 
 
 class State:

@@ -13,8 +13,8 @@ comes first, because a second stage begins with their weights.
 from __future__ import annotations
 
 from atoll.membership.events import Regrouped
-from atoll.membership.messages import Departure, Refused, Register
-from atoll.membership.state import COMPLETE, State
+from atoll.membership.messages import COMPLETE, Departure, Refused, Register
+from atoll.membership.state import State
 from atoll.membership.state_parts import JobPhase
 
 
