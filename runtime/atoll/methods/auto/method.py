@@ -103,7 +103,7 @@ class Auto(Method):
                 It shows what a slow line does to the loss, and makes runs repeatable.
             codec: "fp32" turns compression off.
             inner_gain: A factor on the inner learning rate, but not on its weight decay. Adam's
-                beta2 rises with it, to 0.99 at most. 1 leaves both as they are.
+                beta2 rises with it, to 0.99 at most. 1 leaves the rate and both betas as they are.
             fragments: The parts of the model that are exchanged in turn, up to 64. The default
                 grows from 4 at 100 M parameters to 32 at 4 B. A job keeps those that it began with.
             replay: An earlier run's log folder, whose decisions this run repeats.
