@@ -24,18 +24,20 @@ class Row:
 
 
 AUTO_ROWS = (
-    Row(4, 1, 0.003, 0.023),
-    Row(4, 10, 0.017, 0.023),
-    Row(4, 30, 0.019, 0.032),
-    Row(4, 100, 0.077, 0.077),
-    Row(8, 30, 0.068, 0.068),
+    Row(4, 1, 0.0, 0.023),
+    Row(4, 10, 0.0, 0.023),
+    Row(4, 30, 0.002, 0.032),
+    Row(4, 100, 0.058, 0.077),
+    Row(8, 30, 0.048, 0.068),
 )
-"""The first row is from the study `small`, with a budget, and the others are from `lines`.
+"""The lows are from the study `lines`; a faster line has at most that of a slower one. The highs
+are from runs without damping, which not every optimizer gets: of `small` for the first row, and of
+`lines` at commit 1961cecd for the others.
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
 STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 131_392
 
 _OTHER_MODELS = 1.3
-"""The study `deeper` lost 6.4 % where these rows give at most 5.0 %."""
+"""Without damping the study `deeper` lost 6.4 % where these rows give at most 5.0 %."""
 _BEYOND = 2 / 3
 """Beyond the last row the cost grows with this power of the steps, as between Auto's budgets."""
 _BY_TOKENS = 15.0
