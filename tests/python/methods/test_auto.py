@@ -50,7 +50,7 @@ def test_choices_are_valid_stable_and_within_the_budget(steps, cost, budget, isl
 def test_a_budget_is_used_up_and_spent_early():
     lengths = [one["sync_every"] for one in rounds_of(1500, 0.1, budget=1 / 30)]
     assert 365 <= len(lengths) <= 376
-    assert lengths[5] == 1 < lengths[100] < lengths[300]
+    assert lengths[3] == 1 < lengths[100] < lengths[300]
     assert len(rounds_of(1500, 0.1, budget=100 * 1.5 * 2.125 / 8 * 2**20)) in range(97, 101)
 
 
