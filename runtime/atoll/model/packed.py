@@ -90,7 +90,10 @@ class Packed:
                 raise Unsendable(f"{path or 'it'} is a {kind.__module__}.{kind.__qualname__}")
 
     def _items(self, values: Any, path: str) -> list[Any]:
-        return [self._pack(item, f"{path}[{index}]") for index, item in enumerate(values)]
+        return [  # The state of `random` has 625 integers.
+            item if type(item) is int else self._pack(item, f"{path}[{index}]")
+            for index, item in enumerate(values)
+        ]
 
     def _mapping(self, value: Mapping[Any, Any], path: str) -> Any:
         kind = "counter" if isinstance(value, Counter) else "pairs"
