@@ -45,8 +45,13 @@ help:  ## this list
 
 install: $(package_stamp)  ## set up .venv with the package, its core and all tools
 
+# A distribution's Python goes first if it can build the core. It is compiled with a profile, which
+# makes the tests a sixth faster than on pyenv's.
+system_python = $(shell /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null && \
+    [ -e /usr/include/python3.11/Python.h ] && echo /usr/bin/python3.11)
+
 $(BIN)/python:
-	@set -e; for candidate in "$(PYTHON)" python3.11 python3 python3.13 python3.12; do \
+	@set -e; for candidate in "$(PYTHON)" "$(system_python)" python3.11 python3 python3.13 python3.12; do \
 	    if [ -n "$$candidate" ] && "$$candidate" -c \
 	        'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
 	        python=$$candidate; break; fi; done; \
@@ -280,7 +285,10 @@ docs: $(deps_stamp)  ## write docs/reference/ from the docstrings
 
 # ---- tests ---------------------------------------------------------------------------------------
 
-test: lint test-native test-python  ## lint, native tests and Python tests
+# Installing and the lint leave a core idle, which compiles the native tests.
+test: compile-tools  ## lint, native tests and Python tests
+	@nice $(MAKE) -s compile-native & $(MAKE) -s lint test-tools; code=$$?; wait $$! && exit $$code
+	@$(MAKE) -s test-native test-python
 
 lint: $(deps_stamp)  ## ruff and mypy
 	@echo "==> ruff check"
