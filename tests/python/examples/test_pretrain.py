@@ -82,6 +82,7 @@ def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, m
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(launcher, tmp_path):
     first = launcher.wait_for("round", islands=2)
     (island,) = (

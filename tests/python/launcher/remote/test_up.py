@@ -294,6 +294,7 @@ def training_job_file(folder: Path, sshd: Sshd, rounds: int) -> Path:
 
 
 @pytest.mark.processes
+@pytest.mark.full
 def test_the_shells_checkpoint_url_reaches_the_hosts(launch, sshd, tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", url := f"{tmp_path}/our bucket")
     path = training_job_file(tmp_path, sshd, 2)
