@@ -187,6 +187,11 @@ STUDIES = {
         arms=(*ON_LINES,),
         seeds=(0, 1, 2),
     ),
+    "deeper-line": Study(
+        scale=replace(_DEEPER, batch=32, steps=2400, evaluations=4),
+        rates=(8e-3,),
+        arms=("data-parallel", "line-30"),
+    ),
     "long": Study(
         scale=replace(
             _SMOKE, vocabulary=512, text_mb=12, steps=36_000, held_out=2048, evaluations=8
