@@ -92,15 +92,18 @@ def test_a_run_is_replayed_to_the_bit(kind, tmp_path):
     def run(speeds, mode):
         method = make(kind, atoll.Quorum(**{mode: str(tmp_path / "{island}.jsonl")}))
         job = run_job(method, rounds=6, founders=3, on_step=pace(*speeds))
-        tensors = []
-        for island in job.islands:
-            tensors += [parameter.detach().clone() for parameter in island.model.parameters()]
-            tensors += [torch.tensor(island.sums), island.method.outer_parameters()]
-        return tensors
+        return {
+            island.name: {
+                "samples": torch.tensor(island.sums),
+                "shared": island.method.outer_parameters(),
+                "model": island.model.state_dict(),
+            }
+            for island in job.islands
+        }
 
     first = run((1, 0.7, 0.15), "record")
     again = run((1, 1, 1), "replay")
-    assert all(torch.equal(*both) for both in zip(first, again, strict=True))
+    torch.testing.assert_close(again, first, rtol=0, atol=0)
 
 
 @every_method
