@@ -13,7 +13,7 @@ _BLIND_ROUNDS = 3
 """These rounds of one step are planned before an exchange has been timed."""
 _MOMENTS = 200
 """Later the rules are evaluated about this many times in a run."""
-_OP_S = 0.014
+_OP_S = 0.007
 """The loop's own work for the exchange of one fragment, by `make bench-waiting`."""
 
 Stretch = tuple[Settings, int]
