@@ -28,7 +28,7 @@ AUTO_ROWS = (
     Row(4, 10, 0.0, 0.023),
     Row(4, 30, 0.002, 0.032),
     Row(4, 100, 0.058, 0.077),
-    Row(8, 30, 0.048, 0.068),
+    Row(8, 30, 0.037, 0.068),
 )
 """The lows are from the study `lines`; a faster line has at most that of a slower one. The highs
 are from runs without damping, which not every optimizer gets: of `small` for the first row, and of
