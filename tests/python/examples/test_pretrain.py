@@ -131,6 +131,7 @@ def test_after_a_kill_a_stop_and_a_resume_transformers_has_the_jobs_logits(tmp_p
     night(tmp_path, [*options, *more])
 
 
+@pytest.mark.full
 def test_elastic_islands_give_a_model_that_transformers_loads(options, tmp_path):
     torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
     words = ["--elastic", "--islands=2", "--workers=2", SCRIPT, *options, "--elastic"]
