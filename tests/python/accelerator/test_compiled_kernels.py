@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import atoll
-from variants import full
 
 pytest.importorskip("triton")
 
@@ -26,7 +25,7 @@ def launched_kernels():
     return set(re.findall(r"launch\(\s*(?:\w+\.)?(\w+),", source)) - {"kernel", "self"}
 
 
-@pytest.mark.parametrize("capability", [full(80), 90], ids=["a100", "h100"])
+@pytest.mark.parametrize("capability", [80, 90], ids=["a100", "h100"])
 def test_every_kernel_compiles_to_exact_instructions(capability):
     script = Path(__file__).with_name("compile_kernels.py")
     done = subprocess.run([sys.executable, script, str(capability)], capture_output=True, text=True)

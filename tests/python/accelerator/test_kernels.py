@@ -11,7 +11,6 @@ pytest.importorskip("triton")
 from atoll.accelerator import codecs, vectors
 from atoll.methods.sparse_device import SparsePasses
 from atoll.vectors import device_digests as digests
-from variants import full
 
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 CODECS = sorted(codecs.CODECS)
@@ -178,7 +177,7 @@ def test_outer_step(moves):
     assert int(vectors.take_outer_step(t, moving[0], s, out, moving[1], **options))
 
 
-@pytest.mark.parametrize("k", [full(1), 37, full(64)])
+@pytest.mark.parametrize("k", [1, 37, 64])
 @pytest.mark.parametrize("has_ties", [False, True])
 def test_top_k(k, has_ties):
     shapes = [(130, 141), (128, 64), (9_000,), (0,), (1,), (3, 70), (65, 8, 9)]

@@ -14,7 +14,6 @@ from atoll.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.checkpoint.rules import name_of
 from atoll.export.checkpoint import export
 from launched import run_islands
-from variants import full
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
 STEPS = 50
@@ -67,11 +66,11 @@ def test_own_parts_of_existing_checkpoints_are_kept():
 @pytest.mark.parametrize(
     ("method", "options", "processes"),
     [
-        full("DiLoCo", {}, 1),
+        ("DiLoCo", {}, 1),
         ("DiLoCo", {}, 2),
         ("DiLoCo", {"codec": "int8", "error_feedback": True}, 1),
-        full("SparseLoCo", {"k": 8}, 1),
-        full("StreamingDiLoCo", {"fragments": 2, "delay_steps": 0, "codec": None}, 1),
+        ("SparseLoCo", {"k": 8}, 1),
+        ("StreamingDiLoCo", {"fragments": 2, "delay_steps": 0, "codec": None}, 1),
         ("FaultTolerantDDP", {}, 1),
     ],
     ids=["diloco", "processes", "feedback", "sparse", "streaming", "replicas"],

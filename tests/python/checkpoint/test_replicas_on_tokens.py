@@ -55,7 +55,6 @@ def test_each_sample_once_through_a_kill_a_join_and_the_death_of_all(tmp_path):
 
 
 @pytest.mark.parametrize("flags", [full(""), "--nproc-per-node=2"], ids=["plain", "sharded"])
-@pytest.mark.full
 def test_orders(tmp_path, flags):
     start = "if os.path.exists('back'): rounds = int(open('back').read())"
     step = "time.sleep(0.1)\nif ddp.stepping.steps_taken == 1:\n"

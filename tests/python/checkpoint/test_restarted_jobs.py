@@ -21,7 +21,6 @@ from atoll.checkpoint.read import PartEntry, survey
 from atoll.checkpoint.storage import open_storage
 from atoll.data.journal import audit, parse, read
 from launched import Job, wait_for_death
-from variants import full
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
 
@@ -108,7 +107,7 @@ def digest_of(url: str, entry: PartEntry) -> str:
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "stored"), [(3, 2, True), full(1, 3, False)], ids=["3-to-2", "1-to-3"]
+    ("before", "after", "stored"), [(3, 2, True), (1, 3, False)], ids=["3-to-2", "1-to-3"]
 )
 def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, before, after, stored):
     url = str(tmp_path / "run")

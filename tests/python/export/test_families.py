@@ -15,7 +15,6 @@ from tiny_models import DECODER, SIZES, assert_logits, exported, make, saved, tr
 import atoll
 from atoll.errors import MisuseError
 from atoll.export.description import Description
-from variants import full
 
 Causal, Seq2Seq = hf.AutoModelForCausalLM, hf.AutoModelForSeq2SeqLM
 Classifier = hf.AutoModelForSequenceClassification
@@ -45,7 +44,7 @@ FAMILIES = {
 }
 
 
-@pytest.mark.parametrize("how", [full("from scratch"), "half frozen", "without a description"])
+@pytest.mark.parametrize("how", ["from scratch", "half frozen", "without a description"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_family_has_the_jobs_logits(tmp_path, monkeypatch, family, how):
     auto, sizes = FAMILIES[family]

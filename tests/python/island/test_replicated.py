@@ -10,7 +10,6 @@ import pytest
 from replicated_island import ROUNDS, model
 
 from launched import logs_of_islands, run_islands
-from variants import full_except
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -44,7 +43,7 @@ def digests(records: dict[str, dict[int, Round]], round_: int) -> list[str]:
     return [rounds[round_][0] for _, rounds in sorted(records.items())]
 
 
-@pytest.mark.parametrize("name", full_except(METHODS, "streaming", "noloco"))
+@pytest.mark.parametrize("name", METHODS)
 def test_an_island_sends_only_one_copy(name, tmp_path):
     method, options = METHODS[name]
     records = run(tmp_path, method, json.dumps(options))

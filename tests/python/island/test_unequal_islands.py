@@ -126,7 +126,7 @@ if "UNEQUAL" in os.environ:
     ]
 
 
-@pytest.mark.parametrize(("large", "small"), [*(full(*one) for one in SIZES[:-1]), SIZES[-1]])
+@pytest.mark.parametrize(("large", "small"), SIZES)
 def test_a_small_island_computes_the_bits_of_a_large_one(sites, large, small):
     equal = run(sites("equal"), [large, large], None, EXACT)
     unequal = run(sites("unequal"), [large, small], large, EXACT)

@@ -10,7 +10,6 @@ from mutations import ALL, RARE, SHARDS
 
 from atoll.sim.checks import Violation
 from atoll.sim.run import simulate
-from variants import full_except
 
 SEEDS = 300  # `make simulate` runs 10,000.
 BLOCK = 50
@@ -60,7 +59,7 @@ FIRST_SEEDS = {
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize("first", full_except(range(0, SEEDS, BLOCK), 0, BLOCK))
+@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
 def test_every_seed_keeps_the_invariants(first):
     for seed in range(first, first + BLOCK):
         simulate(seed)

@@ -18,7 +18,6 @@ from cluster import TIMEOUT_S, Cluster, Etcd, needs_etcd
 
 import forked
 from launched import atoll
-from variants import full
 
 pytestmark = [
     pytest.mark.processes,
@@ -200,7 +199,7 @@ def test_training_continues_without_etcd_and_joiners_wait(job):
     assert not job.lost()
 
 
-@pytest.mark.parametrize("how", [full("killed"), "stopped"])
+@pytest.mark.parametrize("how", ["killed", "stopped"])
 def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path, how):
     job = FailoverJob(tmp_path, etcds=3)
     try:

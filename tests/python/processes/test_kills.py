@@ -24,7 +24,7 @@ def check_kills(folder: Path, **settings: object) -> None:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("plan", "method", "seed"),
-    [full("direct", "diloco", 11), full("ring", "diloco", 11), ("auto", "streaming", 5)],
+    [full("direct", "diloco", 11), ("ring", "diloco", 11), ("auto", "streaming", 5)],
 )
 def test_islands_are_killed_at_random(tmp_path, plan, method, seed):
     check_kills(tmp_path, kills=3, seed=seed, plan=plan, method=method)
@@ -40,7 +40,7 @@ def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.timeout(280)
-@pytest.mark.parametrize("how", [full("ddp"), "fsdp", full("noloco")])
+@pytest.mark.parametrize("how", [full("ddp"), "fsdp", "noloco"])
 def test_single_processes_of_islands_are_killed_near_an_exchange(tmp_path, how):
     """All processes reach the same verdict on the interrupted op."""
     options = kill_processes.Options(how=how, islands=2, kills=2, seed=3)

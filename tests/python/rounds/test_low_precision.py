@@ -15,7 +15,6 @@ from island_group import Form
 import atoll
 from atoll.export.checkpoint import export
 from atoll.session import Session
-from variants import full_except
 
 pytestmark = pytest.mark.processes
 
@@ -92,7 +91,7 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
     return islands.each(train)
 
 
-@pytest.mark.parametrize("name", full_except(METHODS, "diloco", "streaming at once"))
+@pytest.mark.parametrize("name", METHODS)
 def test_changes_below_the_resolution_add_up(name, form, monkeypatch):
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
     shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""

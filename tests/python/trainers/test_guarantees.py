@@ -78,7 +78,7 @@ def test_two_islands_take_half_the_steps_of_an_epoch(tmp_path, library):
         full("huggingface", 2, {"accumulate": 2}),
         ("huggingface", 2, {"fsdp": True}),
         ("lightning", 2, {"fsdp": True}),
-        full("accelerate", 2, {"accumulate": 2}),
+        ("accelerate", 2, {"accumulate": 2}),
     ],
 )
 def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, plan):
@@ -91,7 +91,7 @@ def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, p
 
 
 @pytest.mark.parametrize(
-    ("library", "processes"), [("huggingface", 2), full("lightning", 1), full("accelerate", 1)]
+    ("library", "processes"), [("huggingface", 2), ("lightning", 1), full("accelerate", 1)]
 )
 def test_a_trainer_comes_back_in_place(tmp_path, library, processes):
     flags, plan = f"--nproc-per-node={processes} --max-restarts=0", {**KILL, "signal": 0}
@@ -103,7 +103,7 @@ def test_a_trainer_comes_back_in_place(tmp_path, library, processes):
 
 
 @pytest.mark.parametrize(
-    ("library", "processes"), [("huggingface", 1), full("lightning", 2), full("torchtitan", 2)]
+    ("library", "processes"), [("huggingface", 1), full("lightning", 2), ("torchtitan", 2)]
 )
 def test_islands_divide_a_stream_through_a_kill(tmp_path, library, processes):
     """Lightning must not take its ranks from Slurm, whose tasks are the launchers."""

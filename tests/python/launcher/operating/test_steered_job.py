@@ -106,11 +106,6 @@ def final_loss(folder, monkeypatch, *, faults):
     return float((folder / "loss").read_text())
 
 
-def test_a_steered_job_learns_through_its_faults(tmp_path, monkeypatch):
-    assert final_loss(tmp_path, monkeypatch, faults=True) == pytest.approx(BEST_LOSS, rel=0.04)
-
-
-@pytest.mark.full
 @pytest.mark.timeout(400)
 def test_faults_cost_a_steered_job_less_than_a_percent(tmp_path, monkeypatch):
     troubled = final_loss(tmp_path / "troubled", monkeypatch, faults=True)

@@ -253,7 +253,6 @@ def test_a_whole_job_over_ssh(launch, sshd, tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.full
 def test_a_job_over_ssh_ends_by_itself(launch, sshd, tmp_path):
     fragile = tmp_path / "train.py"
     fragile.write_text(
@@ -295,7 +294,6 @@ def training_job_file(folder: Path, sshd: Sshd, rounds: int) -> Path:
 
 
 @pytest.mark.processes
-@pytest.mark.full
 def test_the_shells_checkpoint_url_reaches_the_hosts(launch, sshd, tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", url := f"{tmp_path}/our bucket")
     path = training_job_file(tmp_path, sshd, 2)
