@@ -20,7 +20,7 @@ def test_a_measured_run_gets_its_row(row, monkeypatch):
 
 
 def test_the_range_has_the_model_that_no_rule_was_chosen_with():
-    assert cost(steps=1500).low < 0.05 < cost(steps=1500).high
+    assert cost(steps=1500).low < 0.05 < 0.064 < cost(steps=1500).high
     assert cost().low < 0.071 < cost().high
 
 
