@@ -46,7 +46,7 @@ help:  ## this list
 install: $(package_stamp)  ## set up .venv with the package, its core and all tools
 
 # A distribution's Python goes first if it can build the core. It is compiled with a profile, which
-# makes the tests a sixth faster than on pyenv's.
+# pyenv leaves out by default.
 system_python = $(shell /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null && \
     [ -e /usr/include/python3.11/Python.h ] && echo /usr/bin/python3.11)
 
