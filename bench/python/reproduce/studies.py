@@ -194,7 +194,7 @@ STUDIES = {
     ),
     "long": Study(
         scale=replace(
-            _SMOKE, vocabulary=512, text_mb=12, steps=36_000, held_out=2048, evaluations=8
+            _SMOKE, vocabulary=512, text_mb=12, steps=36_800, held_out=2048, evaluations=8
         ),
         rates=(8e-3,),
         arms=(*LATE,),

@@ -12,11 +12,12 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from atoll.course.settings import FRESH, OUTER_GAIN, Adjustable, Settings
-from atoll.job import damping
+from atoll.job import damping, rate_limit
 from atoll.model import remote
 from atoll.model.optimizers import (
     averages_squares,
     decouples_decay,
+    is_adam,
     parts_of,
     state_of,
 )
@@ -156,11 +157,13 @@ class RateScale(Adjustable):
         gain = (self._gain or 1.0) if has_gain else 1.0
         whole_gain = gain * self._outer_gain if has_gain else 1.0
         is_decoupled = decouples_decay(optimizer)
+        has_limit = has_gain and self._outer_gain > 1 and is_adam(optimizer)
         for group in optimizer.param_groups:
             rate = group["lr"] if self._job is None else self._job.rate_for(group)
-            values = {"lr": rate * (self._scale * gain)}
+            limit = self._limit(group, float(rate)) if has_limit else 1.0
+            values = {"lr": rate * (self._scale * gain * limit)}
             if group.get("weight_decay") and group.get("decoupled_weight_decay", is_decoupled):
-                values["weight_decay"] = group["weight_decay"] * (1 / whole_gain)
+                values["weight_decay"] = group["weight_decay"] * (1 / (whole_gain * limit))
             match group.get("betas"):
                 case (beta1, float(beta2)) if has_beta2:
                     if self._fresh and has_gain and damping.can_damp(optimizer, group):
@@ -172,6 +175,10 @@ class RateScale(Adjustable):
             for key, value in values.items():
                 self._own.append((group, key, group[key], value))
                 group[key] = value
+
+    def _limit(self, group: dict[str, Any], rate: float) -> float:
+        width = rate_limit.width_of(one.shape for one in group["params"])
+        return rate_limit.factor(rate, width, self._outer_gain)
 
     def _count_ramp(self, optimizer: torch.optim.Optimizer) -> int:
         """Returns the number of this step in the optimizer's ramp, or 0 outside of one."""

@@ -73,6 +73,11 @@ def averages_squares(inner: torch.optim.Optimizer) -> bool:
     return is_like_adam(inner) and "Lion" not in _innermost_name(inner)
 
 
+def is_adam(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether it is known to move each number by about the rate, whatever the others do."""
+    return averages_squares(inner) and re.search("Muon|LAMB", _innermost_name(inner)) is None
+
+
 def decouples_decay(inner: torch.optim.Optimizer) -> bool:
     """Returns false if the weight decay is known to be a part of the gradient."""
     return re.search("RMSprop|Adagrad|Adadelta", _innermost_name(inner)) is None
