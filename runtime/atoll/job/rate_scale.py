@@ -66,6 +66,8 @@ class RateScale(Adjustable):
         self._scale = 1.0
         self._gain: float | None = None
         self._outer_gain, self._fresh = 1.0, 0.0
+        self.limit = 1.0
+        """The lowest factor of `rate_limit` in the latest step of an Adam."""
         self._damped: list[dict[str, Any]] = []  # the groups of the running step
         self._own: list[tuple[dict[str, Any], str, Any, Any]] = []  # with the scaled value
         self._ramped: dict[int, int] = {}  # the steps taken so far, by the optimizer's id
@@ -157,10 +159,12 @@ class RateScale(Adjustable):
         gain = (self._gain or 1.0) if has_gain else 1.0
         whole_gain = gain * self._outer_gain if has_gain else 1.0
         is_decoupled = decouples_decay(optimizer)
-        has_limit = has_gain and self._outer_gain > 1 and is_adam(optimizer)
+        has_limit = has_gain and is_adam(optimizer)
+        self.limit = 1.0 if has_limit else self.limit
         for group in optimizer.param_groups:
             rate = group["lr"] if self._job is None else self._job.rate_for(group)
-            limit = self._limit(group, float(rate)) if has_limit else 1.0
+            limit = self._limit(group, rate) if has_limit and self._outer_gain > 1 else 1.0
+            self.limit = min(self.limit, limit)
             values = {"lr": rate * (self._scale * gain * limit)}
             if group.get("weight_decay") and group.get("decoupled_weight_decay", is_decoupled):
                 values["weight_decay"] = group["weight_decay"] * (1 / (whole_gain * limit))
@@ -176,9 +180,9 @@ class RateScale(Adjustable):
                 self._own.append((group, key, group[key], value))
                 group[key] = value
 
-    def _limit(self, group: dict[str, Any], rate: float) -> float:
+    def _limit(self, group: dict[str, Any], rate: float | torch.Tensor) -> float:
         width = rate_limit.width_of(one.shape for one in group["params"])
-        return rate_limit.factor(rate, width, self._outer_gain)
+        return rate_limit.factor(float(rate), width, self._outer_gain)
 
     def _count_ramp(self, optimizer: torch.optim.Optimizer) -> int:
         """Returns the number of this step in the optimizer's ramp, or 0 outside of one."""

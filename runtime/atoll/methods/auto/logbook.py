@@ -33,6 +33,8 @@ class Logbook:
         """The running round's settings and their cause, in one line."""
         rounds = self._rounds
         chosen = {"delay_steps": 0, "inner_gain": 1, **rounds.settings, **rounds.pilot.changed}
+        if (limit := rounds.helm.rate.limit) < 1:
+            chosen["inner_gain"] = round(chosen["inner_gain"] * limit, 2)
         memory, islands = rounds.pilot.course.memory, len(rounds.shared.ledger.shares)
         cost = self._policy.exchange_steps(memory, chosen.get("codec"), islands)
         takes = "takes" if self._policy.assumed_steps is None else "is assumed to take"
@@ -64,7 +66,8 @@ class Logbook:
         """Lets the oldest island announce the choice, and again whenever it has changed much."""
         rounds, (round_, steps, rest) = self._rounds, self._told
         codec = rounds.pilot.wanted.get("codec", rounds.exchange.settings["codec"])
-        session, now = rounds.session, (len(rounds.shared.ledger.shares), codec)
+        session, is_limited = rounds.session, rounds.helm.rate.limit < 1
+        now = len(rounds.shared.ledger.shares), codec, is_limited
         is_news = now != rest or not steps / 3 < rounds.sync_every < steps * 3
         if is_news and rounds.round >= round_ + _ROUNDS_BETWEEN_LINES + round_ // 10:
             self._told = rounds.round, rounds.sync_every, now
