@@ -16,7 +16,7 @@ SLOW = "slow"
 """A policy may add this setting: the steps of the islands that take fewer, by island name."""
 OUTER_GAIN = "outer_gain"
 """A policy may add this setting: the factor by which the outer step lengthens a steady Delta.
-Weight decay and beta2 treat it like `inner_gain`."""
+Weight decay and beta2 treat it like `inner_gain`, and `job.rate_limit` may lower the rate."""
 FRESH = "fresh"
 """A policy may add this setting: the newest gradient's part in the steps of torch's Adam."""
 LEAD = "lead"

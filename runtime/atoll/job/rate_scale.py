@@ -92,7 +92,7 @@ class RateScale(Adjustable):
     def release(self) -> None:
         """Leaves the optimizers' steps as they would be without a method."""
         self._scale, self._gain, self._ramped, self._job = 1.0, None, {}, None
-        self._outer_gain, self._fresh = 1.0, 0.0
+        self._outer_gain, self._fresh, self.limit = 1.0, 0.0, 1.0
 
     def ramp_fresh(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Begins a ramp for those that have no moments, neither now nor at their next step."""
