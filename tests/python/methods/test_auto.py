@@ -260,6 +260,18 @@ def test_an_assumed_line_repeats_to_the_bit_and_its_strips_export_whole(tmp_path
         torch.testing.assert_close(named, first.named_outer_parameters(), rtol=0, atol=0)
 
 
+def test_the_line_shows_an_inner_rate_that_is_limited():
+    model = torch.nn.Linear(100, 100)
+    inner = torch.optim.AdamW(model.parameters(), lr=0.02)
+    with atoll.join({"metrics_port": -1}) as session:
+        outer = atoll.Auto(session, model, inner, outer_lr=1.0, outer_momentum=0.5)
+        for _ in range(3):
+            model(torch.ones(100)).sum().backward()
+            inner.step()
+            outer.step()
+        assert "inner rate x 0.5," in outer.choice
+
+
 def test_a_fast_line_gets_a_finer_codec_and_a_slow_island_fewer_steps():
     assert rounds_of(100, 0.004)[-1]["codec"] == "int8"
     assert rounds_of(2000, 4, speeds=(1, 1.1, 2))[-9]["slow"] == {"island-2": 5}
