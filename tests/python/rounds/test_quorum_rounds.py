@@ -18,6 +18,7 @@ from launched import until
 pytestmark = pytest.mark.processes
 
 STEP_S = 0.01
+UNMEASURED = {"probe": False}
 
 
 METHODS = {
@@ -86,12 +87,12 @@ def test_islands_join_and_die_while_others_train(kind, tmp_path):
 
 
 @every_method
-def test_a_run_is_replayed_to_the_bit(kind, tmp_path):
+def test_a_run_is_replayed_to_the_bit(kind, tmp_path, caplog):
     """Even at different speeds, the same islands contribute to the same exchanges."""
 
     def run(speeds, mode):
         method = make(kind, atoll.Quorum(**{mode: str(tmp_path / "{island}.jsonl")}))
-        job = run_job(method, rounds=6, founders=3, on_step=pace(*speeds))
+        job = run_job(method, rounds=6, founders=3, on_step=pace(*speeds), settings=UNMEASURED)
         return {
             island.name: {
                 "samples": torch.tensor(island.sums),
@@ -104,6 +105,16 @@ def test_a_run_is_replayed_to_the_bit(kind, tmp_path):
     first = run((1, 0.7, 0.15), "record")
     again = run((1, 1, 1), "replay")
     torch.testing.assert_close(again, first, rtol=0, atol=0)
+    assert "ATOLL_PROBE" not in caplog.text
+
+
+@pytest.mark.parametrize("founders", [2, 3])
+def test_a_run_to_be_repeated_warns_if_its_lines_decide_its_bits(founders, tmp_path, caplog):
+    recorded = make("MuLoCo", atoll.Quorum(record=str(tmp_path / "{island}.jsonl")))
+    for method in (recorded, partial(atoll.Auto, exchange_steps=3, fragments=1)):
+        caplog.clear()
+        run_job(method, rounds=1, founders=founders)
+        assert ("only if every run has ATOLL_PROBE=0" in caplog.text) == (founders == 3)
 
 
 @every_method

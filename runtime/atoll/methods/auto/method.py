@@ -30,6 +30,7 @@ from atoll.methods.outer import Nesterov
 from atoll.model.optimizers import is_like_adam, is_normalized
 from atoll.rounds.engine import Rounds
 from atoll.rounds.options import check_options
+from atoll.rounds.repeating import warn_of_measured_lines
 from atoll.rounds.timing.merge import KeepWork
 from atoll.rounds.timing.quorum_rounds import QuorumRounds
 from atoll.rounds.timing.scheduling import Overlapped, Schedule
@@ -162,6 +163,8 @@ class Auto(Method):
         )
         self._logbook = Logbook(rounds, cut_identity)
         super().__init__(rounds, keep=keep, project=project, resume_from=resume_from)
+        if replay is not None or exchange_steps is not None:
+            warn_of_measured_lines(session, "exchange_steps=" if replay is None else "replay=")
         if not record.draws_apart:
             session.draws.are_apart = False
 

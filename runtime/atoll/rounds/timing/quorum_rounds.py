@@ -25,6 +25,7 @@ from atoll import errors
 from atoll.accelerator.threads import DeviceThread
 from atoll.island.vote import Topic
 from atoll.rounds import schedule
+from atoll.rounds.repeating import warn_of_measured_lines
 from atoll.rounds.timing import quorum_record
 from atoll.rounds.timing.merge import KeepWork
 from atoll.rounds.timing.quorum import MAX_IN_FLIGHT, Attendance, Quorum
@@ -110,6 +111,8 @@ class QuorumRounds(Schedule):
             stride=self.rounds.fragments if self._least_grace else 1,
         )
         self.rounds.follow(self._on_begun)
+        if self._rules.record is not None or self._rules.replay is not None:
+            warn_of_measured_lines(self.rounds.session, "a quorum's replay")
         # In a new job, each island must open its data before the first exchange, so the watcher
         # starts later, in `run`.
         if self.rounds.has_data:
