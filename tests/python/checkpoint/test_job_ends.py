@@ -62,7 +62,7 @@ def test_a_run_leaves_its_model_in_a_folder_of_its_own(tmp_path):
     ("kind", "flags"),
     [
         full("StreamingDiLoCo", "--islands=2"),
-        ("NoLoCo", "--islands=2"),
+        full("NoLoCo", "--islands=2"),
         ("DiLoCo", "--islands=2 --nproc-per-node=2"),
         ("replicas", "--nproc-per-node=2"),
         ("elastic", "--islands=2"),
@@ -305,6 +305,7 @@ def up_on_two_hosts(folder, name, rounds, *flags, hooks="'step=time.sleep(0.01)'
     return Launcher(folder / name, ["up", *flags, str(folder / "job.toml")])
 
 
+@pytest.mark.full
 def test_atoll_up_succeeds_if_a_host_is_down_at_the_end(tmp_path):
     dies = "step=if 'palm' in island and done == 3: die()"
     hooks = shlex.join([f"start={STAYS_AWAY}", dies])
@@ -312,6 +313,7 @@ def test_atoll_up_succeeds_if_a_host_is_down_at_the_end(tmp_path):
     assert (code, stored_in(out, is_last_line=True)[0]) == (0, 7), err
 
 
+@pytest.mark.full
 def test_atoll_up_waits_for_the_host_with_the_newest_checkpoint(tmp_path):
     for host, rounds in (("palm", 2), ("reef", 7)):
         Run(tmp_path / host, "DiLoCo", rounds, "--job=job", CHECKPOINT_URL="saved").ends(0)

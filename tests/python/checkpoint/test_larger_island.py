@@ -6,6 +6,7 @@ import pytest
 
 from atoll.data.journal import audit, read
 from launched import DEADLINE_S, Job
+from variants import full
 
 SCRIPT = """
 import json, pathlib, sys, time, torch, atoll
@@ -34,7 +35,7 @@ with atoll.join() as session:
     ("how", "flags", "larger", "rounds"),
     [
         ("fsdp", "--nproc-per-node=2", 3, 3),
-        ("ddp", "--islands=2 --nproc-per-node=1", 2, 3),
+        full("ddp", "--islands=2 --nproc-per-node=1", 2, 3),
         ("ddp", "--min-islands=2 --nproc-per-node=1", 2, 0),
     ],
 )

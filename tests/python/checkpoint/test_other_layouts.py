@@ -26,7 +26,7 @@ SCRIPT = Path(__file__).with_name("layout_island.py")
     ("method", "layouts"),
     [
         ("residual", "plain 1, fsdp 8, ddp 3, fsdp 3, zero 2, fsdp 2 3, plain 1"),
-        ("streaming", "fsdp 2, ddp 3, fsdp 2"),
+        full("streaming", "fsdp 2, ddp 3, fsdp 2"),
         ("sparse", "hsdp 4, plain 1, ddp 2"),
         ("noloco", "fsdp 2, ddp 3"),
         full("econtrol", "ddp 2, plain 1"),

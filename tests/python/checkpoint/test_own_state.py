@@ -14,6 +14,7 @@ from atoll.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.checkpoint.rules import name_of
 from atoll.export.checkpoint import export
 from launched import run_islands
+from variants import full
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
 STEPS = 50
@@ -66,10 +67,10 @@ def test_own_parts_of_existing_checkpoints_are_kept():
 @pytest.mark.parametrize(
     ("method", "options", "processes"),
     [
-        ("DiLoCo", {}, 1),
+        full("DiLoCo", {}, 1),
         ("DiLoCo", {}, 2),
         ("DiLoCo", {"codec": "int8", "error_feedback": True}, 1),
-        ("SparseLoCo", {"k": 8}, 1),
+        full("SparseLoCo", {"k": 8}, 1),
         ("StreamingDiLoCo", {"fragments": 2, "delay_steps": 0, "codec": None}, 1),
         ("FaultTolerantDDP", {}, 1),
     ],

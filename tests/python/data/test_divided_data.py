@@ -16,6 +16,7 @@ def test_every_process_gets_distinct_samples(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_random_kills_lose_and_repeat_no_sample(tmp_path):
     slowly = ["--step-s", "0.08", "--hurry"]  # so that killed islands have time to rejoin
     outcome = run(tmp_path, slowly, samples=3001, passes=3, left=1, kills=2, seed=2)

@@ -95,6 +95,7 @@ time.sleep(0.3 * (session.size == 1))
     assert "400 used, none twice in a pass; none lost" in command("audit", job.folder)
 
 
+@pytest.mark.full
 def test_two_islands_lose_workers_and_then_one_of_them(tmp_path):
     each = """
 if name == "island-1" and is_first and len(losses) == 16:

@@ -82,6 +82,7 @@ def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, m
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(launcher, tmp_path):
     first = launcher.wait_for("round", islands=2)
     (island,) = (
@@ -130,6 +131,7 @@ def test_after_a_kill_a_stop_and_a_resume_transformers_has_the_jobs_logits(tmp_p
     night(tmp_path, [*options, *more])
 
 
+@pytest.mark.full
 def test_elastic_islands_give_a_model_that_transformers_loads(options, tmp_path):
     torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
     words = ["--elastic", "--islands=2", "--workers=2", SCRIPT, *options, "--elastic"]

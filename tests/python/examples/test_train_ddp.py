@@ -15,6 +15,7 @@ SMALL = "--steps 41 --layers 1 --width 16 --block 32 --lr 0.01 --max-bytes 20000
 pytestmark = [pytest.mark.processes, pytest.mark.training]
 
 
+@pytest.mark.full
 def test_standalone_training_learns_and_is_reproducible():
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     runs = [

@@ -40,7 +40,7 @@ def train(folder, processes, *words, groups=None):
         (2, 2, "fsdp2 lora"),
         full(2, 3, "fsdp2 part"),
         (2, 2, "fsdp2 all replicas"),
-        (4, 4, "hsdp part"),
+        full(4, 4, "hsdp part"),
         full(2, 2, "fsdp1 lora"),
         (2, 2, "fsdp1-orig lora"),
         full(2, 2, "fsdp1-unsharded all"),

@@ -126,7 +126,7 @@ if "UNEQUAL" in os.environ:
     ]
 
 
-@pytest.mark.parametrize(("large", "small"), SIZES)
+@pytest.mark.parametrize(("large", "small"), [*(full(*one) for one in SIZES[:-1]), SIZES[-1]])
 def test_a_small_island_computes_the_bits_of_a_large_one(sites, large, small):
     equal = run(sites("equal"), [large, large], None, EXACT)
     unequal = run(sites("unequal"), [large, small], large, EXACT)
@@ -168,6 +168,7 @@ def test_every_sample_is_used_once_and_shares_follow_the_processes(sites):
 
 
 @pytest.mark.parametrize("sizes", [full([2, 2]), [2, 1]])
+@pytest.mark.full
 def test_the_processes_of_an_expelled_island_come_back_together(sites, sizes):
     """The expulsions come at any moment, while the processes wait for each other in DDP or FSDP."""
     data = {"rounds": 24, "outages": [5, 14]}

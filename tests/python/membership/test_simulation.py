@@ -10,8 +10,9 @@ from mutations import ALL, RARE, SHARDS
 
 from atoll.sim.checks import Violation
 from atoll.sim.run import simulate
+from variants import full
 
-SEEDS = 300  # `make simulate` runs 10,000.
+SEEDS = 300  # `make test` runs two blocks of them, and `make simulate` 10,000.
 BLOCK = 50
 REGRESSION_SEEDS = [
     548,
@@ -59,7 +60,7 @@ FIRST_SEEDS = {
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
+@pytest.mark.parametrize("first", [0, BLOCK, *map(full, range(2 * BLOCK, SEEDS, BLOCK))])
 def test_every_seed_keeps_the_invariants(first):
     for seed in range(first, first + BLOCK):
         simulate(seed)

@@ -7,11 +7,12 @@ import pytest
 import torch
 
 from launched import run_islands
+from variants import full
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 CASES = [("fsdp", 2), ("zero", 2)]
 if DEVICE == "cpu":  # The rest does not depend on the device.
-    CASES += [("fsdp", 3), ("fsdp1", 2), ("by_rank", 2), ("masters", 2)]
+    CASES += [full("fsdp", 3), ("fsdp1", 2), ("by_rank", 2), ("masters", 2)]
 
 
 @pytest.mark.processes

@@ -24,5 +24,6 @@ def test_a_job_survives_restarts_of_a_coordinator_with_sqlite(tmp_path):
 
 
 @needs_etcd
+@pytest.mark.full
 def test_a_job_survives_failovers_between_coordinators_with_etcd(tmp_path):
     check(run(Options(kills=5, seed=4, store="etcd"), tmp_path), tmp_path)

@@ -15,6 +15,7 @@ from island_group import Form
 import atoll
 from atoll.export.checkpoint import export
 from atoll.session import Session
+from variants import full
 
 pytestmark = pytest.mark.processes
 
@@ -38,6 +39,7 @@ METHODS: dict[str, tuple[Callable[..., Any], dict[str, Any]]] = {
         {"fragments": 2, "codec": None, "outer_lr": 0.02, "delay_steps": 0},
     ),
 }
+ONE_EACH = ("diloco delayed", "noloco", "sparse")
 
 
 class Blocks(torch.nn.Module):
@@ -91,7 +93,7 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
     return islands.each(train)
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", [name if name in ONE_EACH else full(name) for name in METHODS])
 def test_changes_below_the_resolution_add_up(name, form, monkeypatch):
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The
     shared parameters must still move by several ULP, within 2 % of an ULP of the fp32 run."""

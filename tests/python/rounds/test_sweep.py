@@ -40,8 +40,8 @@ def join(folder: Path, method: str, fault="none", *, islands=3, round_bytes=2.0,
     [
         full("streaming", "none", 3, 2, 10.0),
         ("auto", "none", 3, 1, 5.0),  # A momentum of 0 is the last mean.
-        ("ef21", "none", 3, 3, 16.0),
-        ("custom", "none", 3, 1, 4.9),
+        full("ef21", "none", 3, 3, 16.0),
+        full("custom", "none", 3, 1, 4.9),
         ("two_bit", "holder", 4, 2, 9.2),
         full("two_bit", "holder", 3, 2, 9.2),  # The last holder rounds its means.
         full("auto", "holder", 3, 1, 5.2),

@@ -40,6 +40,7 @@ def test_islands_of_one_process(options, stream, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_the_processes_of_an_island_are_late_together(tmp_path):
     """They are new interpreters, so each orders its sets differently."""
     run_islands(tmp_path, Path(counting_island.__file__), str(tmp_path), imported=None)

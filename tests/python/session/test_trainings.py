@@ -84,6 +84,7 @@ def test_a_run_is_repeatable_however_it_opens_its_sessions(tmp_path):
         assert runs[0][island, 0]["noise"][:10] == runs[1][island, 0]["noise"][:10]
 
 
+@pytest.mark.full
 def test_processes_of_an_island_pass_through_together(tmp_path):
     words = ("--standalone", "--islands=2", "--nproc-per-node=2")
     with launched.Job(tmp_path / "a", *words, SCRIPT, tmp_path, "same", "island-1") as job:

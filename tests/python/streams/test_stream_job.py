@@ -11,6 +11,7 @@ def small_blocks():
     """Disables conftest's fixture, because the islands use the default block size."""
 
 
+@pytest.mark.full
 def test_kills_lose_and_repeat_no_sequence(tmp_path):
     slowly = ["--step-s", "0.05", "--hurry"]  # so that killed islands have time to rejoin
     outcome = stream(tmp_path, megabytes=60, kills=2, seed=1, worker=slowly)

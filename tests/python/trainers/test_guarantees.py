@@ -163,7 +163,7 @@ def test_sites_use_all_of_their_own_data(tmp_path, library, private):
 
 
 @pytest.mark.parametrize(
-    "library", [full("huggingface"), full("lightning"), "accelerate", "torchtitan"]
+    "library", [full("huggingface"), full("lightning"), "accelerate", full("torchtitan")]
 )
 def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
     plan = {

@@ -294,6 +294,7 @@ def training_job_file(folder: Path, sshd: Sshd, rounds: int) -> Path:
 
 
 @pytest.mark.processes
+@pytest.mark.full
 def test_the_shells_checkpoint_url_reaches_the_hosts(launch, sshd, tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", url := f"{tmp_path}/our bucket")
     path = training_job_file(tmp_path, sshd, 2)
@@ -311,6 +312,7 @@ def test_a_hosts_own_checkpoint_settings_go_first(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.full
 def test_a_stored_job_goes_on_from_its_checkpoints_after_atoll_up_has_died(launch, sshd, tmp_path):
     path = training_job_file(tmp_path, sshd, 10**6)
     path.write_text(path.read_text().replace("port = ", "store = 'sqlite:run.db'\nport = "))
