@@ -387,25 +387,29 @@ test-trainers: $(package_stamp)  ## only the tests of other libraries' trainers 
 test-finetune: $(package_stamp)  ## docs/finetune.md on two sites, beside plain training; downloads a model of 135 M parameters
 	@$(BIN)/python tests/python/examples/finetune_sites.py
 
-# $(call sanitized,folder,before ctest): what a sanitizer reports fails the run, whatever its test does,
-# also when CTEST_ARGS give a test another try.
+# $(call sanitized,folder,before ctest,tests to leave out): what a sanitizer reports fails the run,
+# whatever its test does, also when CTEST_ARGS give a test another try.
 sanitized = cd $(1) && rm -rf reports && mkdir reports && reports=$$PWD/reports/of && failed=0; \
     export ATOLL_SEEDS=1000 ASAN_OPTIONS=log_path=$$reports UBSAN_OPTIONS=print_stacktrace=1:log_path=$$reports \
         TSAN_OPTIONS=second_deadlock_stack=1:log_path=$$reports; \
-    $(2) $(CTEST) $(CTEST_ARGS) || failed=1; \
+    $(2) $(CTEST) -E '$(3)' $(CTEST_ARGS) || failed=1; \
     if [ -n "$$(ls reports)" ]; then \
         cat reports/*; echo "error: a sanitizer has reported what stands above" >&2; exit 1; fi; \
     exit $$failed
+
+# These only repeat what other cases of their suite run, with other seeds, connections or cuts.
+slow_under_asan := RingOrder.SearchIsNearlyOptimal
+slow_under_tsan := Cuts.DoNotChangeAllReduceResults/.(2|.,.3)
 
 # Simulations run fewer seeds here, because each takes several times as long.
 # ThreadSanitizer of GCC 12 dies where the kernel randomises addresses widely, so its tests run
 # without that where the machine allows it.
 test-sanitize: compile-asan compile-tsan  ## C++ tests under ASan with UBSan, then under TSan
 	@echo "==> native tests under ASan and UBSan"
-	@$(call sanitized,build-asan)
+	@$(call sanitized,build-asan,,$(slow_under_asan))
 	@echo "==> native tests under TSan"
 	@fixed=; setarch -R true 2>/dev/null && fixed='setarch -R'; \
-	    export ATOLL_TEST_THREADS=3; $(call sanitized,build-tsan,$$fixed)
+	    export ATOLL_TEST_THREADS=3; $(call sanitized,build-tsan,$$fixed,$(slow_under_tsan))
 
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= frames handshake description packed topology

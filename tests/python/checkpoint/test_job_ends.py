@@ -64,7 +64,7 @@ def test_a_run_leaves_its_model_in_a_folder_of_its_own(tmp_path):
         full("StreamingDiLoCo", "--islands=2"),
         full("NoLoCo", "--islands=2"),
         ("DiLoCo", "--islands=2 --nproc-per-node=2"),
-        ("replicas", "--nproc-per-node=2"),
+        full("replicas", "--nproc-per-node=2"),
         ("elastic", "--islands=2"),
     ],
 )

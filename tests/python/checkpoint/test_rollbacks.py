@@ -167,7 +167,7 @@ def test_a_ruined_job_goes_back_by_itself_as_often_as_it_may(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("kind", [full("DiLoCo"), "StreamingDiLoCo", "replicas"])
+@pytest.mark.parametrize("kind", [full("DiLoCo"), "StreamingDiLoCo", full("replicas")])
 def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):
     step = "if island != 'island-0' and done == 3 and os.environ['ATOLL_RESTART'] == '0': die()"
     end = 200 if kind == "replicas" else 30  # Replicas step on while a joiner fetches.

@@ -173,6 +173,7 @@ def test_two_sites_learn_as_much_in_half_the_steps_through_a_kill(folder):
 
 @pytest.mark.processes
 @pytest.mark.training
+@pytest.mark.full
 def test_two_processes_of_a_site_train_one_model(folder, tmp_path):
     words = [f"--model={folder}/model", f"--data={folder}/reef.jsonl", "--lr=3e-3"]
     options = {"islands": 1, "at_least": 1, "imported": sites.IMPORTED, "cwd": tmp_path}

@@ -39,6 +39,7 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.full
 def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path):
     """The whole state changes in every round, so the joiner must finish an outdated version."""
     assert run_job(tmp_path, 23, "slow") < 21

@@ -72,6 +72,7 @@ def test_each_training_survives_a_kill_a_join_and_a_resume(tmp_path, monkeypatch
         assert (note["noise"], note["last"]) == ([], steady[fold]["last"])
 
 
+@pytest.mark.full
 def test_a_run_is_repeatable_however_it_opens_its_sessions(tmp_path):
     runs = []
     for sessions in ("same", "unclosed"):

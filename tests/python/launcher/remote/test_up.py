@@ -253,6 +253,7 @@ def test_a_whole_job_over_ssh(launch, sshd, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.full
 def test_a_job_over_ssh_ends_by_itself(launch, sshd, tmp_path):
     fragile = tmp_path / "train.py"
     fragile.write_text(
