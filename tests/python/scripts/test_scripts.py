@@ -30,8 +30,7 @@ LIBRARIES = (
 )
 FULL = {
     *("autoencoder", "contrastive", "frozen_later", "scales", "unit_rows"),
-    *("by_hand", "one_cycle", "own_batches", "recurrent", "preferences", "pruned", "padded"),
-    *("warm_restarts", "by_epoch", "augmenting_workers", "weighted", "distillation", "folds"),
+    *("by_hand", "one_cycle", "own_batches"),
 }
 """`make test` has another row of the same kind, or a test of the method for the same behaviour."""
 AT_ONCE = 3
