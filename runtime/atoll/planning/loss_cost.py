@@ -36,8 +36,9 @@ are from runs without damping, which not every optimizer gets: of `small` for th
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
 STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 131_392
 
-_OTHER_MODELS = 1.3
-"""Without damping, the study `deeper` lost 6.4 % where these rows give at most 5.0 %."""
+_OTHER_MODELS = 2.3
+"""Without the limit on its rate, which only Adam gets, the study `deeper-line` lost 7.1 % where
+these rows give at most 3.2 %."""
 _BEYOND = 2 / 3
 """Beyond the last row the cost grows with this power of the steps, as between Auto's budgets."""
 _BY_TOKENS = 15.0

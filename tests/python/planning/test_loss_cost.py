@@ -21,7 +21,7 @@ def test_a_measured_run_gets_its_row(row, monkeypatch):
 
 def test_the_range_has_the_larger_model():
     assert cost(steps=1500).low < 0.05 < 0.064 < cost(steps=1500).high
-    assert cost().low < 0.024 < cost().high
+    assert cost().low < 0.071 < cost().high
 
 
 def test_slower_lines_and_more_islands_cost_more():
