@@ -169,11 +169,11 @@ bench-long-job: install  ## what a long job leaves on disk, and what its audit t
 bench-tokens: install  ## how fast islands read token files, and what it costs (TOKENS_ARGS="--files 1 100")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/token_stream.py $(TOKENS_ARGS)
 
-bench-slow-join: install  ## a join over a line on which the state takes rounds; needs root (JOIN_ARGS="auto auto:restart")
+bench-slow-join: install  ## a join over a link on which the state takes rounds; needs root (JOIN_ARGS="auto auto:restart")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/slow_join.py $(JOIN_ARGS)
 
 .PHONY: bench-waiting
-bench-waiting: install  ## how long Auto waits on capped lines, beside its forecast (WAITING_ARGS="10:1200:0.2 --fragments 1")
+bench-waiting: install  ## how long Auto waits on links of limited bandwidth, beside its forecast (WAITING_ARGS="10:1200:0.2 --fragments 1")
 	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/waiting.py $(WAITING_ARGS)
 
 bench-uplinks: install  ## how much faster several slow state holders are than one; needs root (UPLINKS_ARGS="--mib 48")

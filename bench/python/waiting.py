@@ -87,7 +87,8 @@ async def measure(case: Case) -> str:
     rounds = [*forecast.stretches(run, {})]
     waited = forecast.waited_steps(rounds, case.exchange, case.fragments)
     waited += forecast.working_s(rounds, case.fragments) / case.step_s
-    assumed = decisions.describe({**recipe.choose(run, {}), "codec": recipe.COARSE}, case.fragments)
+    planned = {**recipe.choose(run, {}), "codec": recipe.COARSE}
+    assumed = "{}. Settings: {}".format(*decisions.describe(planned, case.fragments))
     return (
         f"| {case.exchange:g} | {case.steps:,} of {case.step_s:g} s | {100 * later:.1f} % "
         f"| {100 * in_all:.1f} % | {100 * waited / (waited + case.steps):.1f} % "

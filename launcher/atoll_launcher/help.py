@@ -70,7 +70,7 @@ EXAMPLES = (
     "follow coord:7000 --to model --every 10min --then ./evaluate.sh",
     "set outer_lr=0.4 sync_every=200 lr_scale=0.5",
     "checkpoint",
-    "pause --why 'the line is being repaired'",
+    "pause --why 'the network is being repaired'",
     "resume",
     "restart island-1",
     "drain island-1 --why 'its disk is full'",

@@ -156,7 +156,7 @@ def cli() -> None:
 @click.option(
     "--max-rate",
     metavar="RATE",
-    help="The most that each island sends to the others, such as 100mbit or 12MB/s.",
+    help="Limit on the bandwidth that each island sends to the others, such as 100mbit or 12MB/s.",
 )
 @_option("log_dir", type=Path, metavar="DIR")
 @_option("no_local_checkpoints", is_flag=True)
@@ -260,7 +260,7 @@ def _check_join(join: str, given: dict[str, object]) -> None:
 @cli.command()
 @click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:7000", show_default=True)
 @click.option(
-    "--advertise", metavar="HOST:PORT", default="", help="Address that peers dial, if different."
+    "--advertise", metavar="HOST:PORT", default="", help="Address that islands dial, if different."
 )
 @click.option("--job", metavar="NAME", default="job", show_default=True, help="Name of the job.")
 @click.option(

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from atoll.trust.identity import Identity
 
 COLORS = {CheckLevel.OK: "32", CheckLevel.WARN: "33", CheckLevel.FAIL: "31"}
-RECONNECT = "check the address, that the coordinator runs, and firewalls between"
+RECONNECT = "check the address, that the coordinator runs, and the firewalls on the way"
 SLOW_REPLY_S = 2.0
 """How long to wait for the coordinator's reply before probing for an MTU black hole."""
 JOIN_DIAGNOSIS_TIMEOUT_S = 20.0
@@ -227,7 +227,7 @@ async def _check_connection(
         return
     status = answer
     role = "stands by" if status.standby else f"view {status.epoch}"
-    yield rules.ok("coordinator", f"job '{status.job}', {role}, {len(status.peers)} peers")
+    yield rules.ok("coordinator", f"job '{status.job}', {role}, {len(status.peers)} processes")
     yield status
 
 

@@ -110,9 +110,9 @@ def judge_device(device: str, probe: Probe, probes: Sequence[Probe]) -> CheckRes
         error = probe.get("error", f"no result within {PROBE_S:g} s")
         return fail(device, error, "check the driver, and that torch is built for this device")
     if not probe["is_exact"]:
-        text = f"{probe['name']} computed a wrong product of matrices"
+        text = f"{probe['name']} computed a wrong matrix product"
         return fail(device, text, "do not train on it; leave it out with CUDA_VISIBLE_DEVICES")
-    text = f"{probe['name']}: exact product, {probe['flops'] / 1e12:.3g} TFLOP/s"
+    text = f"{probe['name']}: matrix product correct, {probe['flops'] / 1e12:.3g} TFLOP/s"
     if device == "cpu":
         return ok(device, text)
     text += f", {scaled_bytes(probe['free_bytes'])} of {scaled_bytes(probe['total_bytes'])} free"
@@ -135,12 +135,12 @@ def judge_group(probes: Sequence[Probe]) -> CheckResult:
         return fail(about, "not formed, because a device has failed", "see above")
     if not all("backend" in probe for probe in probes):
         errors = (probe["error"] for probe in probes if "error" in probe)
-        return fail(about, next(errors, f"no sum within {PROBE_S:g} s"), advice)
+        return fail(about, next(errors, f"the all-reduce did not end within {PROBE_S:g} s"), advice)
     text = f"{len(probes)} over {probes[0]['backend']}"
     if not all(probe["is_sum_exact"] for probe in probes):
-        return fail(about, f"{text}: a sum was wrong", advice)
+        return fail(about, f"{text}: the all-reduce gave a wrong sum", advice)
     rate = rate_text(min(probe["bytes_per_s"] for probe in probes))
-    return ok(about, f"{text}: exact sum" + (f", {rate}" if len(probes) > 1 else ""))
+    return ok(about, f"{text}: all-reduce correct" + (f", {rate}" if len(probes) > 1 else ""))
 
 
 def _check_room() -> Iterator[CheckResult]:

@@ -80,8 +80,8 @@ def large_packets(passed: bool, largest: int | None) -> CheckResult:
         )
     return fail(
         about,
-        f"an MTU black hole: packets of up to {largest} bytes arrive, larger ones vanish, and "
-        'nobody says so (ICMP "too big" is dropped on the way)',
+        f"an MTU black hole: packets of up to {largest} bytes arrive, larger ones vanish, without "
+        'an error (ICMP "too big" is dropped on the way)',
         f"lower the MTU on this machine: ip link set dev DEV mtu {largest} (DEV: ip route get "
         "ADDRESS); or let ICMP type 3 code 4 (IPv6: type 2) through. net.ipv4.tcp_mtu_probing "
         "does not help: handshakes end before it does",
@@ -132,7 +132,7 @@ def buffers(
         changes.append(f'net.ipv4.tcp_wmem="4096 65536 {size}"')
     return warn(
         "buffers",
-        f"{text}; this path needs {scaled(needed)}B to reach its rate on one connection",
+        f"{text}; this path needs {scaled(needed)}B to reach its bandwidth on one connection",
         " && ".join(f"sysctl -w {change}" for change in changes)
         + " (or several connections: ATOLL_CONNECTIONS)",
     )
@@ -146,7 +146,7 @@ def congestion(name: str, available: Sequence[str], rtt_s: float, resent: float)
     load = "" if "bbr" in available else "modprobe tcp_bbr && "
     return warn(
         "congestion",
-        f"{text}, which costs much on a path of {time_text(rtt_s)}",
+        f"{text}, which is slow at a round trip of {time_text(rtt_s)}",
         f"{load}sysctl -w net.ipv4.tcp_congestion_control=bbr net.core.default_qdisc=fq",
     )
 

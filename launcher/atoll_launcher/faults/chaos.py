@@ -183,7 +183,7 @@ class _Chaos:
         if self._coordinator is None:
             self._report(step, "", "nobody: the leading coordinator is on another machine")
         elif self._coordinator in self._active_faults:
-            self._report(step, "", "nobody: the coordinator's line is still down")
+            self._report(step, "", "nobody: the coordinator's link is still down")
         else:
             self._hold(step, "coordinator", [self._coordinator])
 
@@ -196,7 +196,7 @@ class _Chaos:
         holding = _frozen(pids[0]) if step.fault is Fault.FREEZE else self._cut(step, label, pids)
         what = f"{'froze' if step.fault is Fault.FREEZE else 'cut off'} process {pids[0]}"
         try:
-            what = "its line is down" if step.fault.is_outage else what
+            what = "its link is down" if step.fault.is_outage else what
             self._report(step, label, f"{what} for {step.hold_s:g} s")
             with contextlib.suppress(ProcessLookupError):
                 async with holding:
@@ -224,7 +224,7 @@ class _Chaos:
                 )
                 self._report(step, label, note)
             elif step.fault.is_outage:
-                self._report(step, label, "its line is back")
+                self._report(step, label, "its link is back")
 
     def _report(self, step: Step, island: str, text: str) -> None:
         now_s = time.monotonic() - self._start_s

@@ -15,7 +15,13 @@ from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.history import History
 from atoll_launcher.islands.job_plan import JobPlan
 from atoll_launcher.islands.saves import Saves
-from atoll_launcher.islands.standing import Standing, other_members, standing_of
+from atoll_launcher.islands.standing import (
+    Elsewhere,
+    Standing,
+    elsewhere_of,
+    other_members,
+    standing_of,
+)
 from atoll_launcher.islands.stopping import Stopping
 from atoll_launcher.islands.stored import Stored, fail_if_diverged, fail_if_unfinished, sum_up
 from atoll_launcher.islands.supervisor import IslandRecord, IslandState
@@ -53,7 +59,7 @@ class Ending:
     def sum_up(self, outcome: sv.Finish) -> tuple[sv.Finish, Stored, Exit | None]:
         """Returns the final outcome, what the islands left behind, and the failure to show."""
         outcome, stored = sum_up(
-            outcome,
+            self._counting_all(outcome),
             self._saves.newest,
             self._saves.statuses,
             self._last_holders(),
@@ -140,6 +146,15 @@ class Ending:
     def _others(self) -> dict[str, bool]:
         status = self._observer.last_status
         return {} if status is None else other_members(status, self._islands.keys())
+
+    def _counting_all(self, outcome: sv.Finish) -> sv.Finish:
+        """Adds the other launchers' islands to the supervisor's count of those that finished."""
+        status, islands = self._observer.last_status, self._islands
+        if status is None:
+            return outcome
+        own = sum(one.state is IslandState.FINISHED for one in islands.values()), len(islands)
+        whole = elsewhere_of(status, islands.keys()).tally(*own)
+        return replace(outcome, message=outcome.message.replace(Elsewhere().tally(*own), whole))
 
     def _standing(self) -> Standing:
         status, stopping = self._observer.last_status, self._stopping

@@ -197,7 +197,7 @@ class Job:
             news=self._build_report,
             dismiss=self._restarts.dismiss,
             roll_back=lambda island: restart(island, "the job is rolled back", may_save=True),
-            restart=lambda island: restart(island, "an operator has it started again"),
+            restart=lambda island: restart(island, "an operator has restarted it"),
             stored=self._plan.stored,
         )
 

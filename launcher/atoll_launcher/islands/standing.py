@@ -26,6 +26,29 @@ class Fate(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Elsewhere:
+    """Counts the islands of other launchers by how they have ended."""
+
+    finished: int = 0
+    running: int = 0
+    gone: int = 0
+
+    def tally(self, finished: int, total: int) -> str:
+        """Returns how many islands have finished, if `finished` of this launcher's `total` have."""
+        others = self.finished + self.running + self.gone
+        if not others or not finished:
+            return f"{finished} of {total} islands finished{' here' if others else ''}"
+        counts = {
+            "here": finished,
+            "elsewhere": self.finished,
+            "still running elsewhere": self.running,
+            "left earlier": self.gone,
+        }
+        parts = ", ".join(f"{count} {where}" for where, count in counts.items() if count)
+        return f"{finished + self.finished} of {total + others} islands finished ({parts})"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
     """A launcher's place in the job. `round` is the job's, and `others` counts the islands of other
     launchers that were there last."""
@@ -71,6 +94,18 @@ def other_members(status: pb.StatusReply, own: Collection[str]) -> dict[str, boo
         for peer in status.peers
         if peer.info.id in status.members and peer.info.island not in own and not peer.restored
     }
+
+
+def elsewhere_of(status: pb.StatusReply, own: Collection[str]) -> Elsewhere:
+    """Counts the islands that the coordinator knows besides `own`, each name once."""
+    running = {peer.info.island for peer in status.peers if not peer.restored}.difference(own)
+    reasons = {
+        one.island: one.reason
+        for one in sorted(status.departed, key=lambda one: -one.ago_s)
+        if one.island not in own and one.island not in running
+    }
+    finished = sum(reason == pb.DEPARTURE_FINISHED for reason in reasons.values())
+    return Elsewhere(finished=finished, running=len(running), gone=len(reasons) - finished)
 
 
 def standing_of(

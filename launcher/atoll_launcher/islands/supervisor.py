@@ -374,7 +374,9 @@ class Supervisor:
         if self._outcome is not None:
             return []
         self._leave_within_s = event.within_s
-        stopping = self._stop(Finish(code=exit_codes.OK, message="left politely"), now)
+        stopping = self._stop(
+            Finish(code=exit_codes.OK, message="the islands have left gracefully"), now
+        )
         self._kill_at_s = now + event.within_s
         note = f"{event.why}: the islands leave, within {event.within_s:g} s"
         return [Waiting(message=note), *stopping[1:]]
@@ -402,7 +404,7 @@ class Supervisor:
         if self._job_complete:
             return "the job is complete"
         if _LOOP_ERROR in event.error:
-            return "its loop lacks a call, which no restart mends"
+            return "its loop lacks a call, which a restart cannot fix"
         if self._max_restarts == 0:
             return "restarts are off"
         if event.was_cut_off:

@@ -163,7 +163,7 @@ def revoke(words: tuple[str, ...], anyway: bool, tls: Path | None) -> int:
             address, name, credentials, anyway=consent, on_shared=names.append
         )
         whose = " and ".join(f"'{one}'" for one in names)
-        removed = f"put out: {', '.join(islands)}" if islands else "no island had one in use"
+        removed = f"removed: {', '.join(islands)}" if islands else "no island had one in use"
         print(f"revoked all existing certificates and unused tokens of {whose}; {removed}")
         return ""
 

@@ -361,11 +361,11 @@ def _assumed(answer: Answer) -> Mapping[str, str]:
         answer.question.request.network.slowest_bytes_per_s / answer.question.request.payload_share
     )
     steps = f"{found.exchange_steps:,.0f}" if found.exchange_steps >= 10 else None
+    doing, settings = describe(found.auto.settings, found.auto.fragments)
     method = (
         f"Auto, and no outages (--methods, --mtbf). At {line} an exchange takes "
         f"{steps or f'{found.exchange_steps:.1f}'} steps, and the sites compute for "
-        f"{100 * found.auto.compute_utilization:.0f} % of the time: "
-        f"{describe(found.auto.settings, found.auto.fragments)}"
+        f"{100 * found.auto.compute_utilization:.0f} % of the time. They {doing} ({settings})"
     )
     return {**answer.question.assumed, "method": method}
 

@@ -173,7 +173,7 @@ from atoll.collectives.options import PLANS
     type=int,
     default=1500,
     show_default=True,
-    help="Packet size, to account for TCP/IP headers; 0: the rates already exclude them.",
+    help="Packet size, to account for TCP/IP headers; 0: the bandwidths already exclude them.",
 )
 @click.option(
     "--target",
@@ -181,7 +181,9 @@ from atoll.collectives.options import PLANS
     metavar="SHARE",
     help="Compute utilization that is good enough.  [default: 0.95]",
 )
-@click.option("--rates", is_flag=True, help="Show the link rates for 50 to 99 % utilization.")
+@click.option(
+    "--rates", is_flag=True, help="Show the bandwidths needed for 50 to 99 % utilization."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def plan(words: tuple[str, ...], as_json: bool, **options: Any) -> int:
     """Say whether several sites pay: hours, cost in loss, memory, bytes, and what would help."""

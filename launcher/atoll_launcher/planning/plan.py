@@ -120,8 +120,9 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> int:
         )
     if parts.target:
         print(f"\nby utilization alone: {best}; {why}")
+    doing, settings = describe(auto.settings, auto.fragments)
     print(
-        f"\nauto: {describe(auto.settings, auto.fragments)}; "
+        f"\nauto: the islands {doing} ({settings}); "
         f"{100 * auto.compute_utilization:.1f} % computing, "
         f"{_digits(auto.hours, 4)} hours, {scaled_bytes(auto.sent_bytes)} sent in all\n"
     )
@@ -232,7 +233,7 @@ def _print_comparison(
 
 def _describe_network(network: Network) -> str:
     if network.islands < 2:
-        return "nobody to exchange with"
+        return "no other island to exchange with"
     rate = f"{scaled(network.slowest_bytes_per_s * 8)}bit/s"
     return f"slowest link {rate}, longest round trip {_format_seconds(2 * network.latency_s)}"
 

@@ -134,7 +134,8 @@ def _payload_share(options: Options) -> float:
     mtu = _check_range("--mtu", options.mtu, 0, 65_535)
     if 0 < mtu < 576:
         raise MisuseError(
-            f"--mtu {mtu}: must be from 576 to 65535, or 0 if the rates count only TCP's payload"
+            f"--mtu {mtu}: must be from 576 to 65535, or 0 if the bandwidths count only TCP's "
+            "payload"
         )
     # --bits already includes all protocol overhead.
     return 1.0 if options.bits is not None else payload_share(mtu)

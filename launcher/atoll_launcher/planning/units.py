@@ -72,7 +72,7 @@ def parse_line(what: str, text: str) -> tuple[float, float, float]:
     rates, _, rtt = (text if "," in text else f"{text},{ASSUMED_RTT}").rpartition(",")
     directions = re.split(r"(?<=bit)/(?!s(?:$|/))|(?<=[/p]s)/", rates.strip(), flags=re.IGNORECASE)
     if len(directions) > 2:
-        raise MisuseError(f"{what}: '{rates}' has more than two rates, up and down")
+        raise MisuseError(f"{what}: '{rates}' has more than two bandwidths, up and down")
     up = parse_rate(what, directions[0])
     return (
         up,

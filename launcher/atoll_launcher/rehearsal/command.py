@@ -19,14 +19,19 @@ _LEAST_S = 10.0
     epilog="Exit code 10 when a check fails, 11 when one that applies could not be made.",
 )
 @click.option(
-    "--time", "time_", metavar="TIME", default="5m", show_default=True, help="The most it may take."
+    "--time",
+    "time_",
+    metavar="TIME",
+    default="5m",
+    show_default=True,
+    help="Time limit of the rehearsal.",
 )
 @click.option(
     "--link",
     metavar="RATE",
     default="1gbit",
     show_default=True,
-    help="The line between the islands, such as 200mbit.",
+    help="Bandwidth between the islands, such as 200mbit.",
 )
 @click.option(
     "--nproc-per-node",
@@ -34,13 +39,14 @@ _LEAST_S = 10.0
     "processes",
     type=click.IntRange(1, 256),
     metavar="K",
-    help="Processes of each island; the flagship then uses FSDP2.  [default: half of the GPUs, "
-    "if the script uses torch.distributed or a trainer]",
+    help="Processes of each island; the built-in pretraining script then uses FSDP2.  [default: "
+    "half of the GPUs, if the script uses torch.distributed or a trainer]",
 )
 @click.option(
     "--size",
     type=click.Choice([*SIZES]),
-    help="Size of the flagship.  [default: one that suits the machine]",
+    help="Size of the model that is pretrained if no SCRIPT is given.  [default: one that suits "
+    "the machine]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, which atoll plan can read.")
 @click.option("--report", type=Path, metavar="FILE", help="Write a report for a bug to FILE.")
@@ -61,7 +67,7 @@ def rehearse(
     """Try SCRIPT alone and as two islands, through a kill, an outage, a resume and an export.
 
     It works on a copy of this folder, and leaves nothing behind. Without SCRIPT it tries the
-    flagship, examples/pretrain.py, which takes its ARGS after --.
+    built-in examples/pretrain.py, which takes its ARGS after --.
     """
     from atoll_launcher.islands import preflight
     from atoll_launcher.rehearsal import machine, rehearsing
@@ -71,7 +77,9 @@ def rehearse(
     if script is not None:
         (preflight.check_module if module else preflight.check_script)(script)
     if script is not None and size is not None:
-        raise click.UsageError("--size is for the flagship; a script's options follow its name")
+        raise click.UsageError(
+            "--size is for the built-in pretraining script; a script's options follow its name"
+        )
     if module and script is None:
         raise click.UsageError("-m needs the name of a module")
     preflight.check_environment(os.environ)
@@ -108,7 +116,7 @@ def _parse_link(text: str) -> float:
 
     if "," in text:
         rate = min(parse_line("--link", text)[:2])
-        print("atoll: a rehearsal caps the line's rate, and adds no round trip", file=sys.stderr)
+        print("atoll: a rehearsal caps the bandwidth, and adds no round trip", file=sys.stderr)
     else:
         rate = parse_rate("--link", text)
     if 8 * rate < LOWEST_MAX_BITS_PER_S:

@@ -378,7 +378,7 @@ class Conductor:
             raise _SceneOver(Trouble(why=Why.TIME, text="left out, as an island was not running"))
         is_behind = any(scene.trouble for scene in self._evidence.scenes.values())
         if is_behind:
-            raise _Late(Trouble(why=Why.TIME, text="left out, as the scene before it was not over"))
+            raise _Late(Trouble(why=Why.TIME, text="left out, as the check before it was not over"))
         if time.time() + needed_s > self._faults_end_s():
             raise self._late(f"left out, as it needs about {span(needed_s)}", self._faults_end_s())
 

@@ -72,7 +72,7 @@ def check_step(evidence: Evidence) -> Check:
     if wire_s < added_s / 2:
         remedy = "the islands compete for this machine, so sites may wait less; try a larger batch"
         return warn(name, text, remedy, **figures)
-    text += f", mostly for a line of {rate_text(evidence.rate_bytes_per_s)}"
+    text += f", mostly for a link of {rate_text(evidence.rate_bytes_per_s)}"
     if evidence.model["method"] == "Auto" and any(one.get("chosen_steps") for one in reports):
         remedy = "Auto's first rounds are short; atoll plan predicts the whole run"
         return warn(name, text, remedy, **figures)

@@ -108,7 +108,7 @@ def _without_fall(evidence: Evidence, steps: Sequence[Record], course: str) -> C
     first, last = _first(alone), _last(alone)
     reports = evidence.alone.of("report")
     if any(one.get("may_rise") == MayRise.ANYHOW for one in reports):
-        return skip(NAME, f"goes {course}; with rival optimizers it need not fall")
+        return skip(NAME, f"goes {course}; with adversarial optimizers it need not fall")
     if last.is_above(first, margin=0.1 * abs(first.mean)):
         remedy = "lower the learning rate, and check the sign of the loss"
         return fail(NAME, f"rises {course}", remedy)
@@ -117,12 +117,16 @@ def _without_fall(evidence: Evidence, steps: Sequence[Record], course: str) -> C
     moved = [one["movement"] for one in evidence.alone.of("memory") if one.get("steps", 0) > 3]
     if moved and None not in moved and max(moved) < _LEAST_MOVEMENT and not is_warming_up:
         text = f"goes {course}, and the weights do not move; the learning rate is {rates[-1]:g}"
-        return fail(NAME, text, "raise the rate, and give the optimizer this model")
+        return fail(NAME, text, "raise the learning rate, and give the optimizer this model")
     has_ended = evidence.scenes["alone"].facts.get("has_ended") and len(steps) >= _FLAT_STEPS / 6
     if has_ended or (len(steps) >= _FLAT_STEPS and not is_warming_up):
         remedy = f"check the labels, and the learning rate of {max(rates):g}"
         return fail(NAME, f"does not fall: {course}", remedy)
-    why = "the rate is still warming up" if rates[-1] > rates[0] else "that is within its noise"
+    why = (
+        "the learning rate is still warming up"
+        if rates[-1] > rates[0]
+        else "that is within its noise"
+    )
     remedy = "give more --time, or a shorter warm-up"
     return _too_few(evidence, f"goes {course}, and {why}", remedy)
 
@@ -153,8 +157,8 @@ def _on_islands(
         return fail(NAME, jump, remedy, **figures)
     if end.is_above(goal, margin=(1 - _KEPT_GAIN) * (first.mean - goal.mean)):
         remedy = (
-            "compare what differs on islands: data and labels, and the outer rate and momentum, "
-            "which atoll.Auto chooses by itself"
+            "compare what differs on islands: data and labels, and the outer learning rate and "
+            "momentum, which atoll.Auto chooses by itself"
         )
         text = f"falls {course}, but is {end.mean:.4g} after {reached} on islands"
         return fail(NAME, text, remedy, **figures)

@@ -32,7 +32,7 @@ _DOING = {
     "alone": "running the script alone",
     "islands": "running it as two islands",
     "kill": f"killing {STRUCK}",
-    "cut": f"cutting the line of {STRUCK}",
+    "cut": f"cutting the link of {STRUCK}",
     "stop": "stopping the job",
     "resume": "resuming it",
     "export": "exporting the model",

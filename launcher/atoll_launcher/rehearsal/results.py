@@ -48,7 +48,9 @@ def check_states(evidence: Evidence) -> Check:
         return fail(name, audit.state_problems[0], _BUG)
     for event in _events(evidence, "outlier"):
         text = f"the work of {event.get('island', 'an island')} is left out: {event['message']}"
-        return fail(name, text, "give all islands the same rate and data, and start from one model")
+        return fail(
+            name, text, "give all islands the same learning rate and data, and start from one model"
+        )
     is_replica = evidence.model.get("method") == "replicas"
     compared = _compare_replicas(evidence) if is_replica else {}
     if differing := [round_ for round_, is_equal in compared.items() if not is_equal]:

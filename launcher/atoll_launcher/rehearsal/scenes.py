@@ -19,7 +19,7 @@ _WHEN = {
     "alone": "",
     "islands": "",
     "kill": f"after {STRUCK} was killed, ",
-    "cut": f"after the line of {STRUCK} was cut, ",
+    "cut": f"after the link of {STRUCK} was cut, ",
     "stop": "after the order to stop, ",
     "resume": "in the resumed job, ",
     "export": "",
@@ -30,7 +30,7 @@ _REMEDIES = {
     "ports, seeds, collectives",
     "kill": "a restart runs the script from its top, so it must cope with its earlier files and "
     "with a job that is under way",
-    "cut": "let outer.step() wait for the line, and do not end the script meanwhile",
+    "cut": "let outer.step() wait for the link, and do not end the script meanwhile",
     "stop": "let the script end when outer.step() raises JobStopped",
     "resume": "a resumed job runs the script from its top, so it must cope with its earlier files "
     "and with a job that is under way",
@@ -89,7 +89,7 @@ def why_missing(evidence: Evidence) -> str:
 def _crash(evidence: Evidence, name: str, trouble: Trouble) -> Check:
     text = trouble.text.removeprefix(f"{STEADY}: ") if name == "alone" else trouble.text
     if NEVER_JOINED in text:
-        remedy = "add atoll's lines to the script, as in docs/tutorial.md"
+        remedy = "add atoll's calls to the script, as in docs/tutorial.md"
         return fail(name, "the script has ended without calling atoll.join()", remedy)
     remedy = advice_for(text) or _REMEDIES[name]
     if _OUT_OF_MEMORY.search(text):
@@ -112,16 +112,16 @@ def _hang(evidence: Evidence, name: str, scene: Scene, trouble: Trouble) -> Chec
         where = where.replace(f"{STEADY} is", "it is")
     if name == "alone" and not seen.of("step"):
         lacks = "taken no step"
-        remedy = "if it only starts slowly, give more --time; else look at that line"
+        remedy = "if it only starts slowly, give more --time; else look at that line of code"
         if not seen.of("session"):
-            lacks, remedy = "not called atoll.join()", f"add atoll's lines to the script; {remedy}"
+            lacks, remedy = "not called atoll.join()", f"add atoll's calls to the script; {remedy}"
         elif seen.of("model"):
             lacks, remedy = "not called outer.step()", f"call it after each inner.step(); {remedy}"
         return fail(name, f"the script has {lacks} in {_lasted(scene)}{where}", remedy)
     quiet_s = scene.ended_s - max(seen.last_s, scene.began_s)
     what = f"nothing has happened for {span(quiet_s)}" if quiet_s > 10 else "an island stands still"
     after = f" after step {step['step']}" if (step := seen.last("step")) else ""
-    remedy = "see what that line waits for; if it is only slow, give more --time"
+    remedy = "see what that line of code waits for; if it is only slow, give more --time"
     return fail(name, f"{_WHEN[name]}it hangs: {what}{after}{where}", remedy)
 
 
@@ -150,8 +150,8 @@ def _islands(evidence: Evidence, scene: Scene) -> Check:
     each = f" of {evidence.processes} processes" if evidence.processes > 1 else ""
     rate = rate_text(evidence.rate_bytes_per_s)
     choice = (evidence.together.of("choice") or [{}])[0].get("message", "")
-    method = choice.partition(": ")[2].partition(", outer rate")[0]
-    how = evidence.model["method"] + (f" chooses {method}" if method else "")
+    doing = choice.partition(" islands ")[2].partition("; ")[0]
+    how = f"with Auto they {doing}" if doing else evidence.model["method"]
     return ok("islands", f"two islands{each} train together over {rate}; {how}")
 
 
@@ -174,7 +174,7 @@ def _cut(evidence: Evidence, scene: Scene) -> Check:
     fault = "a freeze" if scene.facts.get("obstacle") else "an outage"
     text = f"{away} is back {seconds(back_s)} after {fault} of {span(restored_s - scene.began_s)}"
     if obstacle := scene.facts.get("obstacle"):
-        text += f"; its line was not cut, because {obstacle}"
+        text += f"; its link was not cut, because {obstacle}"
     exits = seen.of("exited", scene.began_s, island=away)
     if any(one["time"] < scene.ended_s for one in exits):
         remedy = "catch atoll.errors.Expelled around the script's own collectives"

@@ -88,7 +88,7 @@ SHUTDOWN_LINE = "SIGTERM: the islands leave"
 LIFECYCLE_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})
 """The words that follow an island's name in a launcher's lines about its process."""
 
-_OUTCOME = re.compile(r"^.*?(islands finished|the job needs \d+); ")
+_OUTCOME = re.compile(r"^.*?(islands finished(?: here| \(.*?\))?|the job needs \d+); ")
 """Matches a launcher's summary, which precedes the cause in its last message."""
 
 
@@ -626,11 +626,16 @@ class Up:
                 self._processes[name].kill()
             case sv.Finish():
                 if not self._outcome.done():
-                    self._outcome.set_result(
-                        fail_if_late(self._with_cause(action), self._late_hosts)
-                    )
+                    outcome = self._with_cause(self._counting_hosts(action))
+                    self._outcome.set_result(fail_if_late(outcome, self._late_hosts))
             case _:
                 assert_never(action)
+
+    def _counting_hosts(self, outcome: sv.Finish) -> sv.Finish:
+        """The supervisor counts each host as one island, which is untrue if a host has several."""
+        if self._request.islands == len(self._request.hosts):
+            return outcome
+        return replace(outcome, message=re.sub(r"(of \d+) islands", r"\1 hosts", outcome.message))
 
     def _with_cause(self, outcome: sv.Finish) -> sv.Finish:
         """Adds the cause that the failed host's launcher has reported."""

@@ -40,7 +40,7 @@ def export(
     from atoll.export import checkpoint as exporting
 
     def warn_damaged(name: str, problem: str) -> None:
-        print(f"atoll: warning: {name} is passed over: {problem}", file=sys.stderr)
+        print(f"atoll: warning: {name} is skipped: {problem}", file=sys.stderr)
 
     try:
         result = exporting.export(

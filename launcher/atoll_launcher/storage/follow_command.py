@@ -51,9 +51,11 @@ _RETRY_S = 2.0
 @click.option(
     "--dtype",
     type=click.Choice(["bfloat16", "float16", "float32"]),
-    help="Round the trained tensors to this.  [default: as in the job's model]",
+    help="Convert the trained tensors to this dtype.  [default: as in the job's model]",
 )
-@click.option("--max-rate", metavar="RATE", help="The most that it receives, such as 100mbit.")
+@click.option(
+    "--max-rate", metavar="RATE", help="Limit on the bandwidth that it receives, such as 100mbit."
+)
 @click.option("--model", metavar="FOLDER|NAME", help="The base model, as for atoll export.")
 @click.option("--merge", is_flag=True, help="Write an adapter and its base as one whole model.")
 @click.option("--plain", is_flag=True, help="Write only the trained tensors, by the job's names.")

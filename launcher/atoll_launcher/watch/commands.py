@@ -87,13 +87,13 @@ def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -
 @click.option(
     "--faults",
     metavar="LIST",
-    help="Any of kill,freeze,cut (of a process), outage (of an island's line) and coordinator (of "
-    "its line).  [default: kill,freeze,cut]",
+    help="Any of kill,freeze,cut (of a process), outage (of an island's link) and coordinator (an "
+    "outage of its link).  [default: kill,freeze,cut]",
 )
 @click.option(
     "--hold",
     metavar="TIME[-TIME]",
-    help="How long a fault lasts.  [default: 1s-20s; a line is down for 2s-90s]",
+    help="How long a fault lasts.  [default: 1s-20s; an outage lasts 2s-90s]",
 )
 @click.option(
     "--spare",

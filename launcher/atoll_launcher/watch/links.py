@@ -136,7 +136,7 @@ def _print_links(
 ) -> None:
     print(f"job {status.job}   {len(islands)} islands")
     if len(islands) <= MATRIX_ISLANDS:
-        print("\nrate from the island on the left to that above")
+        print("\nbandwidth from the island on the left to that above")
         print(
             matrix(
                 islands, {pair: rate_text(link.rate_bytes_per_s) for pair, link in links.items()}

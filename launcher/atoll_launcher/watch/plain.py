@@ -164,7 +164,7 @@ def plain_line(event: Event) -> str | None:
         case Kind.HEALED:
             return f"{name}: STATE HEALED: {event.text('message')}"
         case Kind.CHOICE:
-            return f"Auto, {event.text('message')}"
+            return f"Auto: {event.text('message')}"
         case Kind.OUTLIER:
             return f"{name}: LEFT OUT: {event.text('message')}"
         case Kind.STATE_LOST:

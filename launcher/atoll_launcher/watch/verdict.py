@@ -105,8 +105,8 @@ def no_coordinator_verdict(
     if stranded:
         effect = f"Training stands still here until it answers, because {stranded}"
     text = (
-        f"The coordinator has not answered since {time_tag(since_s)}: it has ended, or a line "
-        f"is down. {effect}"
+        f"The coordinator has not answered since {time_tag(since_s)}: it has ended, or a link is "
+        f"down. {effect}"
     )
     advice = f"atoll doctor {address}  # if it has died, start it again with the same --store"
     return LocalVerdict(

@@ -59,7 +59,9 @@ def report_cut(cut_short: Callable[[], str], settings: SessionSettings) -> None:
     if not (where := cut_short()):
         return
     if settings.shard == 0:
-        sys.stderr.write(f"atoll: SIGTERM has ended training here {where}; it is NOT finished\n")
+        # A launcher sends SIGTERM for Ctrl-C and its other causes too, and names the cause itself.
+        how = "was stopped" if settings.launcher_socket else "was stopped by SIGTERM"
+        sys.stderr.write(f"atoll: training {how} here {where}; it is NOT finished\n")
     if settings.launcher_socket is None:
         # Python's exit hooks cannot set the code, and `os._exit` would leave files unflushed. The C
         # library runs these after the interpreter has ended, the last one first.

@@ -153,7 +153,7 @@ def away(facts: JobFacts) -> Iterator[Finding]:
     since_s = facts.now_s - min(island.away_s or 0 for island in absent)
     if facts.is_cut_off:
         text = (
-            f"No island has reached the coordinator since {time_tag(since_s)}: its line is down "
+            f"No island has reached the coordinator since {time_tag(since_s)}: its link is down "
             "and they may be training on, or all have died"
         )
     else:
@@ -248,7 +248,7 @@ def missing(facts: JobFacts) -> Iterator[Finding]:
     if may_live and all(facts.gone[name].is_cut_off for name in lost):
         then, why = f" and {is_} expected back", facts.gone[lost[0]].reason
         if any(island.state == "unknown" for island in known):  # A line takes the launcher too.
-            then += " if only the line is down"
+            then += " if only the link is down"
             advice = f"{JOIN_ADVICE}  # only if its machine or its launcher has died"
     others = "the other one trains" if len(present) == 1 else "the others train"
     yield Finding(

@@ -168,9 +168,11 @@ def certificates(facts: JobFacts) -> Iterator[Finding]:
         if left_s > WEEK_S or (is_island and name not in holders):
             continue
         when = f"ends in {span(left_s)}" if left_s > 0 else f"has ended at {time_tag(expiry_s)}"
-        effect = f"{name} cannot come back once it is lost" if is_island else "nobody can join then"
+        effect = (
+            f"{name} cannot come back once it is lost" if is_island else "no island can join then"
+        )
         if left_s <= 0:
-            effect = f"no new link with {name} can be made" if is_island else "nobody can join"
+            effect = f"no new link with {name} can be made" if is_island else "no island can join"
         yield Finding(
             kind="certificate",
             level=Level.ALARM if left_s < DAY_S else Level.WARNING,

@@ -84,7 +84,8 @@ def outliers(facts: JobFacts) -> Iterator[Finding]:
             text=f"{incident.island} was {'removed' if is_removed else 'left out'} at "
             f"{time_tag(incident.at_s)}: {incident.text}",
             since_s=incident.at_s,
-            advice=f"atoll logs {JOB}{quote(incident.island)}  # check its GPUs, data and rate",
+            advice=f"atoll logs {JOB}{quote(incident.island)}  # check its GPUs, data and "
+            "learning rate",
             island=incident.island,
         )
 

@@ -46,7 +46,7 @@ def slow_line(facts: JobFacts) -> Iterator[Finding]:
         yield Finding(
             kind="line",
             level=Level.NOTE if is_pair else Level.WARNING,
-            text=f"The --max-rate of {join_names(caps)} sets everybody's rounds "
+            text=f"The --max-rate of {join_names(caps)} limits the whole job "
             f"({'before' if is_pair else 'the others'} {others}): {cost}",
             since_s=facts.now_s,
             advice="; ".join(f"atoll set {JOB}{quote(one.island)} max_rate=none" for one in capped),
@@ -58,17 +58,22 @@ def slow_line(facts: JobFacts) -> Iterator[Finding]:
             kind="line",
             level=Level.NOTE,
             text=f"The link between {join_names([line.island for line in now.lines])} has fallen "
-            f"from {others} to {own}, and two islands cannot tell whose line it is: {cost}",
+            f"from {others} to {own}, and two islands cannot tell at which end the fault is: "
+            f"{cost}",
             since_s=facts.now_s,
-            advice="measure both sites' lines against a third machine",
+            advice="measure both sites' bandwidth against a third machine",
         )
         return
     names = [line.island for line in slow]
-    whose = f"{names[0]}'s line sets" if len(slow) == 1 else f"The lines of {join_names(names)} set"
+    whose = (
+        f"{names[0]}'s slow link limits"
+        if len(slow) == 1
+        else f"The slow links of {join_names(names)} limit"
+    )
     yield Finding(
         kind="line",
         level=Level.WARNING,
-        text=f"{whose} everybody's rounds ({own}, the others {others}): {cost}",
+        text=f"{whose} the whole job ({own}, the others {others}): {cost}",
         since_s=facts.now_s,
         advice="; ".join(f"atoll drain {JOB}{quote(name)}" for name in names)
         + f"  # the job then goes on with {len(ranked) - len(slow)} of {len(ranked)} islands",

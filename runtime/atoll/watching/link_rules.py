@@ -74,7 +74,7 @@ def _explain(entry: Unlinked, status: JobStatus) -> tuple[str, str]:
         if relay:
             return f"{cause}, nor through {relay}", direct
         return (
-            f"{cause}, and nobody relays",
+            f"{cause}, and there is no relay",
             f"{direct}; or start the coordinator without --no-relay",
         )
     if status.relay_address is None:

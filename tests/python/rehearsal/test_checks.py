@@ -135,7 +135,7 @@ FAULTS = [
     ("stop", "is not stored", with_event("round", round=9)),
     ("stop", "no space", with_event("checkpoint_failed", message="no space left")),
     ("resume", "begins at round 2", with_event("restored", "resumed", message="round 2")),
-    ("step", "mostly for a line of 8 Mbit/s", run(atoll_s=4.0)),
+    ("step", "mostly for a link of 8 Mbit/s", run(atoll_s=4.0)),
     ("memory", "fills the host's 64 GB", run(growth=10**7)),
 ]
 

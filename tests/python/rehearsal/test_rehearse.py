@@ -163,7 +163,7 @@ LATER_FAULTS = {
     "same,lock": {"samples": "the same batches", "kill": "FileExistsError"},
     "reload,break": {"loss": "jumps from", "export": "lacks this island's last"},
     "watchdog": {"cut": "TimeoutError"},
-    "every-step": {"step": "mostly for a line"},
+    "every-step": {"step": "mostly for a link"},
     "disk": {"stop": "No space left"},
     "no-loss,folder": {"resume": "FileExistsError"},
 }

@@ -224,11 +224,11 @@ def test_chaos_takes_down_the_coordinators_line_and_an_islands_and_heals_them(tm
         ports["coordinator"] = job.port
         for kind in ("coordinator", "outage"):
             chaos = Chaos(job, "--faults", kind, "--mtbf", "0.2s", "--hold", "2s")
-            assert chaos.read() == "its line is down for 2 s"
+            assert chaos.read() == "its link is down for 2 s"
             port = ports[chaos.reports[0]["island"]]
             assert (port == job.port) == (kind == "coordinator")
             until(lambda port=port: not answers(port), "its port to fall silent")
-            while chaos.read() != "its line is back":
+            while chaos.read() != "its link is back":
                 pass
             chaos.end()
             assert answers(port)

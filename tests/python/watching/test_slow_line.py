@@ -75,8 +75,9 @@ def test_a_line_that_becomes_slow_is_named_until_it_recovers(sites, direction):
     (found,) = job.run(40)
     assert (found.island, found.level, job.probes) == ("site 2", Level.WARNING, 1)
     assert job.health.verdict.headline.startswith(
-        "site 2's line sets everybody's rounds (1 Mbit/s, the others 10 Mbit/s): an exchange takes "
-        "2 s instead of about 0.2 s; a round has 60 steps instead of about 7, so the model learns"
+        "site 2's slow link limits the whole job (1 Mbit/s, the others 10 Mbit/s): an exchange "
+        "takes 2 s instead of about 0.2 s; a round has 60 steps instead of about 7, so the model "
+        "learns"
     )
     assert fill_address(found.advice, "c:1", is_known=False).startswith("atoll drain c:1 'site 2' ")
     getattr(job, direction)[2] = 10
@@ -114,7 +115,7 @@ def test_lines_that_are_equally_slow_or_a_little_slower_are_no_finding():
 
 def test_two_slow_lines_of_four_are_both_named():
     (found,) = Job(1, 10, 1.5, 10).run(60)
-    assert found.text.startswith("The lines of site 0 and site 2 set everybody's rounds")
+    assert found.text.startswith("The slow links of site 0 and site 2 limit the whole job")
     assert found.advice.count("atoll drain") == 2
 
 
@@ -132,11 +133,11 @@ def test_a_cap_is_named_if_it_is_the_cause():
     job = Job(1, 10, 10)
     job.health.caps = {"site 0": 125_000.0, "site 1": 1_250_000.0}
     (found,) = job.run(60)
-    assert found.text.startswith("The --max-rate of site 0 (1mbit) sets everybody's rounds (the ")
+    assert found.text.startswith("The --max-rate of site 0 (1mbit) limits the whole job (the ")
     advice = fill_address(found.advice, "c:1", is_known=False)
     assert advice == "atoll set c:1 'site 0' max_rate=none"
     job.health.caps = {"site 0": 1_000_000.0}
-    assert job.run(20)[0].text.startswith("site 0's line sets")
+    assert job.run(20)[0].text.startswith("site 0's slow link limits")
 
 
 def test_a_slow_line_that_costs_little_or_is_not_the_cause_is_no_finding():

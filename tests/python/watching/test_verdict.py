@@ -107,7 +107,7 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
             "gone": {"island-2": LostIsland(since_s=NOW_S - 600, reason="silent", is_cut_off=True)},
             "supervised": {"island-2": SupervisedIsland(name="island-2", state="unknown")},
         },
-        "island-2 is gone since 03:04 and is expected back if only the line is down: silent; the "
+        "island-2 is gone since 03:04 and is expected back if only the link is down: silent; the "
         "others train on without it",
         "atoll run --join coord:7000 SCRIPT  # only if its machine or its launcher has died",
     ),

@@ -101,16 +101,27 @@ def take_rules(record: dict[int, dict[str, Any]]) -> int:
     return int(max([settings.pop("rules", 1) for settings in record.values()]))
 
 
-def describe(chosen: Settings, fragments: int = 1) -> str:
-    """Returns the settings in words."""
+def describe(chosen: Settings, fragments: int = 1) -> tuple[str, str]:
+    """Returns what several islands do with these settings, without a subject, and the settings."""
     steps, delay = chosen["sync_every"], min(chosen["delay_steps"], chosen["sync_every"] - 1)
-    parts = [
-        f"{chosen['codec'] or 'fp32'} every {f'{steps} steps' if steps > 1 else 'step'}",
-        *([f"in {fragments} fragments"] if fragments > 1 else []),
-        f"overlapping {delay}" if delay else "blocking",
-        f"outer rate {chosen['outer_lr']:g}",
-        f"momentum {chosen['outer_momentum']:g}",
-        f"inner rate x {chosen['inner_gain']:.2g}",
-        *(f"{name} takes {own}" for name, own in chosen.get(SLOW, {}).items() if own < steps),
+    pieces = f", in {fragments} fragments," if fragments > 1 else ""
+    meanwhile = "train on meanwhile" if delay else "wait for the result"
+    slow = chosen.get(SLOW, {})
+    settings = [
+        f"codec {chosen['codec'] or 'fp32'}",
+        *([f"overlap {_steps(delay)}"] if delay else []),
+        f"outer learning rate {chosen['outer_lr']:g}",
+        f"outer momentum {chosen['outer_momentum']:g}",
+        f"inner learning rate x {chosen['inner_gain']:.2g}",
+        *(f"{_steps(own)} a round on the slow {name}" for name, own in slow.items() if own < steps),
     ]
-    return ", ".join(parts)
+    return f"average their updates {every(steps)}{pieces} and {meanwhile}", ", ".join(settings)
+
+
+def every(steps: int) -> str:
+    """Returns a round's length in words."""
+    return f"every {steps} steps" if steps > 1 else "every step"
+
+
+def _steps(count: int) -> str:
+    return f"{count} steps" if count != 1 else "1 step"

@@ -34,18 +34,19 @@ class Logbook:
 
     @property
     def choice(self) -> str:
-        """The running round's settings and their cause, in one line."""
+        """What the islands do in the running round, and then its settings, in one line."""
         rounds = self._rounds
         chosen = {"delay_steps": 0, "inner_gain": 1, **rounds.settings, **rounds.pilot.changed}
         memory, islands = rounds.pilot.course.memory, len(rounds.shared.ledger.shares)
         cost = self._policy.exchange_steps(memory, chosen.get("codec"), islands)
         takes = "takes" if self._policy.assumed_steps is None else "is assumed to take"
-        facts = f"{islands} islands, an exchange {takes} {float(f'{cost:.2g}'):g} steps"
-        settings = decisions.describe(chosen, rounds.fragments)
-        return (
-            f"{facts if islands > 1 else 'one island'}: "
-            f"{settings}, state on {rounds.shared.device or 'the host'}"
-        )
+        doing, settings = decisions.describe(chosen, rounds.fragments)
+        what = f"{islands} islands {doing}; an exchange {takes} {float(f'{cost:.2g}'):g} steps"
+        if islands <= 1:
+            pieces = f", in {rounds.fragments} fragments" if rounds.fragments > 1 else ""
+            every = decisions.every(chosen["sync_every"])
+            what = f"one island trains alone, with an outer step {every}{pieces}"
+        return f"{what}. Settings: {settings}, outer state on {rounds.shared.device or 'the host'}"
 
     def after_step(self) -> None:
         """Records the rounds that have been planned since the last call."""

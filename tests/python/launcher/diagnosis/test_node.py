@@ -18,8 +18,8 @@ def test_this_machine_and_each_accelerator_pass(run_cli, tmp_path, monkeypatch):
     code, out, _ = run_cli("doctor", "--node", "--json")
     found = {finding["about"]: finding["text"] for finding in json.loads(out)}
     assert code == 0, out
-    assert "exact product" in found["cuda:0" if torch.cuda.is_available() else "cpu"]
-    assert "exact sum" in found["process group"]
+    assert "matrix product correct" in found["cuda:0" if torch.cuda.is_available() else "cpu"]
+    assert "all-reduce correct" in found["process group"]
     assert {"memory", "disk", "checkpoints"} <= found.keys()
     assert os.listdir(tmp_path / "saved") == []
 
@@ -44,7 +44,7 @@ def test_one_wrong_number_is_found(right_products, monkeypatch):
 
     monkeypatch.setattr(torch, "mm", faulty)
     probe = node_probe.multiply(torch.device("cpu"))
-    assert "wrong product" in node.judge_device("cpu", probe, [probe]).text
+    assert "wrong matrix product" in node.judge_device("cpu", probe, [probe]).text
 
 
 @pytest.mark.parametrize(

@@ -224,6 +224,6 @@ def test_sigterm_to_one_launcher_makes_all_leave(launch, script, tmp_path):
     for node in nodes:
         code, out, err = node.end()
         assert (code, err) == (0, ""), out
-        assert node.events[-1]["message"] == "left politely"
+        assert node.events[-1]["message"] == "the islands have left gracefully"
     job.first.process.send_signal(signal.SIGINT)
     job.first.end()

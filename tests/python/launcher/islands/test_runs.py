@@ -71,7 +71,12 @@ def test_a_joiner_begins_anew_only_with_its_host(wanted):
 
 @pytest.mark.parametrize(
     ("code", "message", "goes_on"),
-    [(None, "", True), (5, "stopped", True), (0, "left politely", True), (0, "finished", False)],
+    [
+        (None, "", True),
+        (5, "stopped", True),
+        (0, "the islands have left gracefully", True),
+        (0, "finished", False),
+    ],
 )
 def test_the_last_run_of_an_earlier_release_goes_on(wanted, code, message, goes_on):
     first = ran(wanted)

@@ -9,7 +9,7 @@ import pytest
 from atoll.checkpoint.status import SaveStatus
 from atoll.pb import control_pb2 as pb
 from atoll_launcher.islands.continuing import Invocation, Move
-from atoll_launcher.islands.standing import Fate, standing_of
+from atoll_launcher.islands.standing import Fate, elsewhere_of, standing_of
 from atoll_launcher.islands.stored import Stored
 from atoll_launcher.islands.supervisor_events import Finish
 from atoll_launcher.remote.stored_on_hosts import StoredOnHosts
@@ -63,6 +63,23 @@ def test_the_last_lines_follow_the_fate_of_the_job(reply, is_answered, fate, off
     assert (stored.line == "round 7 is stored in /disk") == ("export" in offers)
 
 
+@pytest.mark.parametrize(
+    ("other", "finished", "text"),
+    [
+        (None, 1, "1 of 1 islands finished"),
+        (FINISHED, 1, "2 of 2 islands finished (1 here, 1 elsewhere)"),
+        ("member", 1, "1 of 2 islands finished (1 here, 1 still running elsewhere)"),
+        (pb.DEPARTURE_SILENT, 1, "1 of 2 islands finished (1 here, 1 left earlier)"),
+        (FINISHED, 0, "0 of 1 islands finished here"),
+    ],
+)
+def test_the_count_of_finished_islands_is_the_jobs(other, finished, text):
+    reply = status("finished", 7, FINISHED, other)
+    if other is not None:  # It was lost once, and came back.
+        reply.departed.add(island="other", reason=pb.DEPARTURE_SILENT, ago_s=60)
+    assert elsewhere_of(reply, {"own"}).tally(finished, 1) == text
+
+
 def test_the_command_for_a_new_coordinator_keeps_all_but_the_old_credentials():
     move = Move(invocation=JOINS, job="reef", host="10.0.0.2", port=7000)
     _, starts, joins, _ = move.lines("/my disk", 2)
@@ -80,7 +97,7 @@ def test_up_offers_the_newest_host_unless_the_job_went_further(job_round, code):
     left.read("palm", "round 7 is stored in /a (the job went on to round 8 or later without it)")
     left.read("reef", "round 8 is stored in /b (the job goes on without this launcher's islands)")
     export, *_, last = left.last_lines(Path("job.toml"))
-    assert left.judge(Finish(code=0, message="left politely")).code == code
+    assert left.judge(Finish(code=0, message="the islands have left gracefully")).code == code
     assert export == ("" if code else "to export, on reef: atoll export /b --to model")
     assert last.startswith("reef: round 8 is stored in /b")
     assert ("round 12" in last) == bool(code)

@@ -516,7 +516,7 @@ def test_a_graceful_leave_succeeds_regardless_of_exit_codes():
     machine.handle(ChildExited(island="a", code=0), 11.0)
     machine.handle(ChildExited(island="b", code=1), 12.0)
     assert machine.handle(ChildExited(island="c", code=0, signal=signal.SIGTERM), 12.0) == [
-        Finish(code=0, message="left politely")
+        Finish(code=0, message="the islands have left gracefully")
     ]
 
 

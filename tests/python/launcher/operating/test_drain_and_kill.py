@@ -101,7 +101,7 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
                 return one
 
     known = until(runs_again, "the launcher's next news")
-    assert "an operator has it started again" in known["error"]
+    assert "an operator has restarted it" in known["error"]
     assert atoll("stop", address).returncode == 0
     assert job.wait_for("stopping")["message"] == "an operator has stopped it"
     job.end()
@@ -133,7 +133,7 @@ def test_sigterm_drains_an_island_or_the_whole_launcher(launch):
     left = {e["island"]: e["reason"] for e in job.events if e["kind"] == "left"}
     assert left == {"island-0": "drained", "island-1": "drained"}
     assert [e["code"] for e in job.events if e["kind"] == "exited"] == [0, 0]
-    assert "finished: left politely" in out
+    assert "finished: the islands have left gracefully" in out
 
 
 def test_an_island_that_does_not_leave_in_time_is_killed(script, join):

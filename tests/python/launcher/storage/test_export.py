@@ -52,7 +52,7 @@ def test_the_named_or_newest_intact_checkpoint_is_exported(tmp_path, run_cli):
     file = run / names[2] / "parameters-00000.safetensors"
     file.write_bytes(file.read_bytes()[:-1] + b"x")
     code, out, err = run_cli("export", run, "--to", tmp_path / "deep" / "b")
-    assert (code, names[1] in out, f"{names[2]} is passed over" in err) == (0, True, True)
+    assert (code, names[1] in out, f"{names[2]} is skipped" in err) == (0, True, True)
     assert same(tmp_path / "deep" / "b", groups(20)["parameters"])
     assert run_cli("export", run / names[0], "--to", tmp_path / "c")[0] == 0
     assert same(tmp_path / "c", groups(10)["parameters"])
@@ -141,7 +141,7 @@ def test_parts_of_shards_are_put_together(tmp_path, run_cli):
     file = middle[1] / "parameters-00000.safetensors"
     file.write_bytes(file.read_bytes()[:-1] + b"x")
     code, out, err = run_cli("export", run, "--to", tmp_path / "b")
-    assert (code, "round 20 of 2 shards is passed over: " in err) == (0, True)
+    assert (code, "round 20 of 2 shards is skipped: " in err) == (0, True)
     assert same(tmp_path / "b", groups(10)["parameters"])
 
 

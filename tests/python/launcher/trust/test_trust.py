@@ -112,7 +112,7 @@ def test_a_job_that_asks_for_certificates(launch, certs, tmp_path, monkeypatch):
     # Revoking the island removes it, which ends the script on the others.
     done = atoll("revoke", "--tls", certs / "operator", address, "palm")
     assert (done.returncode, done.stderr) == (0, "")
-    assert "put out: palm" in done.stdout
+    assert "removed: palm" in done.stdout
     assert host.wait_for("left", island="palm")["reason"] == "revoked"
     # The revoked island exits with one line, without a traceback or a restart.
     code, out, err = guest.end()
