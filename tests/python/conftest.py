@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import subprocess
 from collections import Counter
 from contextlib import ExitStack
 
@@ -103,9 +104,19 @@ def pytest_unconfigure() -> None:
     gc.unfreeze()  # Triton would report frozen objects as leaks.
 
 
+def _missed_a_deadline(failure: pytest.ExceptionInfo[BaseException]) -> bool:
+    if failure.errisinstance(AssertionError):
+        return str(failure.traceback[-1].statement).lstrip().startswith("assert time.monotonic() <")
+    if failure.errisinstance(pytest.fail.Exception):
+        return str(failure.value).startswith("Timeout")  # From pytest-timeout.
+    # Some tests run without atoll, so its DeadlineExceeded is known by its name.
+    late = any(kind.__name__ == "DeadlineExceeded" for kind in failure.type.__mro__)
+    return late or failure.errisinstance((TimeoutError, subprocess.TimeoutExpired))
+
+
 class Rest:
-    """Records the passed and skipped tests in pytest's cache. With xdist only the controller
-    writes."""
+    """Records the passed and skipped tests in pytest's cache, and names for `.ci/run` those that
+    have failed for another reason than a deadline. With xdist only the controller writes."""
 
     def __init__(self, config: pytest.Config) -> None:
         assert config.cache is not None
@@ -114,6 +125,7 @@ class Rest:
         self._writes = not hasattr(config, "workerinput")
         self._finished: set[str] = set()
         self._failed: set[str] = set()
+        self._wrong: set[str] = set()
         self._passed_earlier = set(self._cache.get(_PASSED, []) if self._rest else [])
         if self._rest and not self._passed_earlier:
             raise pytest.UsageError("--rest: nothing has passed before; run the tests without it")
@@ -125,15 +137,26 @@ class Rest:
         config.hook.pytest_deselected(items=passed)
         items[:] = [item for item in items if item.nodeid not in self._passed_earlier]
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self, call: pytest.CallInfo[None]):
+        report = yield
+        if report.failed and call.excinfo is not None:
+            report.late = _missed_a_deadline(call.excinfo)  # xdist sends it along.
+        return report
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             self._failed.add(report.nodeid)
+            if not getattr(report, "late", False):  # A crash has none.
+                self._wrong.add(report.nodeid)
         elif report.when == "teardown":
             self._finished.add(report.nodeid)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         for test in sorted(self._finished | self._failed) if self._rest else ():
             terminalreporter.write_line(f"second try: {test}")
+        for test in sorted(self._wrong):
+            terminalreporter.write_line(f"not for a deadline: {test}")
 
     def pytest_sessionfinish(self) -> None:
         if self._writes:

@@ -27,17 +27,25 @@ test-rest:
 """
 NATIVE = """
 add_test(Link.steady true)
-add_test(Link.fails_once sh -c "! mkdir failed")
-add_test(Link.dies_once sh -c "! mkdir died || kill -KILL $$")
+add_test(Link.fails_once sh -c "! rm broken-native-once")
+add_test(Link.dies_once sh -c "! rm broken-process-once || kill -KILL $$")
+add_test(Link.late_once sh -c "! rm late-native || exec sleep 60")
+set_tests_properties(Link.late_once PROPERTIES TIMEOUT 3)
 """
 PYTHON = """
-import os
+import os, time
 def test_steady():
     assert not os.path.exists("broken-assertion")
 def test_other():
     pass
 def test_fails_once():
-    assert os.system("mkdir tried")
+    assert os.system("rm broken-assertion-once")
+def test_late_once():
+    if not os.system("rm late-error"):
+        raise TimeoutError
+def test_waits_once():
+    deadline = time.monotonic() + (60 if os.system("rm late-wait") else -1)
+    assert time.monotonic() < deadline
 """
 
 
@@ -53,26 +61,36 @@ def run_ci(tmp_path):
     return lambda: subprocess.run(tmp_path / ".ci/run", env=env, capture_output=True, text=True)
 
 
-def test_it_names_each_second_try(run_ci):
+def test_it_names_each_second_try(run_ci, tmp_path):
+    (tmp_path / "late-error").touch()
+    (tmp_path / "late-wait").touch()
     done = run_ci()
     assert done.returncode == 0, done.stdout + done.stderr
     named = done.stdout.partition("needed a second try:")[2].split()
-    assert named == ["Link.dies_once", "Link.fails_once", "test_it.py::test_fails_once"]
+    assert named == ["test_it.py::test_late_once", "test_it.py::test_waits_once"]
     assert re.search(r"slowest files.*\n +\d+ +\d+  test_it.py\n.* all 1 files", done.stdout)
+
+
+def test_three_missed_deadlines_fail_the_run(run_ci, tmp_path):
+    for late in ("native", "error", "wait"):
+        (tmp_path / f"late-{late}").touch()
+    done = run_ci()
+    assert done.returncode != 0
+    assert "three or more" in done.stdout
+    assert "Link.late_once" in done.stdout.partition("needed a second try:")[2]
 
 
 @pytest.mark.parametrize(
     "broken",
     [
         *("lint", "test-native", "test-tools", "test-python", "assertion", "test-sanitize"),
-        "compile-asan",
+        *("compile-asan", "assertion-once", "native-once", "process-once"),
     ],
 )
 def test_no_second_try_hides_a_failure(run_ci, tmp_path, broken):
     earlier = tmp_path / ".pytest_cache/v/atoll/passed"
     earlier.parent.mkdir(parents=True)
     earlier.write_text('["test_it.py::test_steady"]')
-    (tmp_path / "tried").mkdir()
     (tmp_path / f"broken-{broken}").touch()
     assert run_ci().returncode != 0
 
