@@ -27,6 +27,8 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 import pytest
 from hypothesis import settings
 
+import variants
+
 # Every run draws the same examples. They have no deadline, because the machine may be loaded.
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
@@ -91,6 +93,14 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    cases = yield
+    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("sampled")):
+        variants.sample(cases, mark.args)
+    return cases
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

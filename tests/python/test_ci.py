@@ -52,7 +52,8 @@ def test_waits_once():
 @pytest.fixture
 def run_ci(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
-    shutil.copy(ROOT / "tests/python/conftest.py", tmp_path)
+    for name in ("conftest.py", "variants.py"):
+        shutil.copy(ROOT / "tests/python" / name, tmp_path)
     files = {"Makefile": MAKEFILE, "CTestTestfile.cmake": NATIVE, "test_it.py": PYTHON}
     for name, text in (files | {"pytest.ini": "[pytest]"}).items():
         (tmp_path / name).write_text(text)

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs/migrating").glob("*.md"))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["hivemind", "opendiloco", "pccl", "torchft"])
 def test_two_islands_print_the_same_result(tmp_path, name):

@@ -37,6 +37,7 @@ def test_gloo_and_ours_take_turns(tmp_path):
         assert row["cpu_s_per_op"] > 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

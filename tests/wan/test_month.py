@@ -100,6 +100,7 @@ print(socket.create_connection((sys.argv[1], int(sys.argv[2])), 1.5).recv(99).de
 """
 
 
+@pytest.mark.full
 @needs_lab
 @pytest.mark.wan
 def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
@@ -122,6 +123,7 @@ def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
         assert seen_as("nat-a", "public", INSIDE_PORT) == "10.77.1.4"
 
 
+@pytest.mark.full
 @needs_lab
 @pytest.mark.wan
 @pytest.mark.slow

@@ -25,6 +25,7 @@ def launched_kernels():
     return set(re.findall(r"launch\(\s*(?:\w+\.)?(\w+),", source)) - {"kernel", "self"}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("capability", [80, 90], ids=["a100", "h100"])
 def test_every_kernel_compiles_to_exact_instructions(capability):
     script = Path(__file__).with_name("compile_kernels.py")

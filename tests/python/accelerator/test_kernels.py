@@ -36,6 +36,7 @@ def to_device(*vectors_: torch.Tensor) -> list[torch.Tensor]:
     return [one.to(DEVICE, copy=True) for one in vectors_]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("count", [256 * 9, 256 * 9 + 77, 31])
 @pytest.mark.parametrize("weight", [1.0, 0.37])
@@ -71,6 +72,7 @@ def test_non_finite_values_decode_as_nan(codec):
     assert out[[7, 300, 301]].isnan().all()
 
 
+@pytest.mark.sampled("0.37")
 @pytest.mark.parametrize("weight", [1.0, 0.37])
 def test_ternary_blocks(weight):
     random = torch.Generator().manual_seed(0)
@@ -177,6 +179,7 @@ def test_outer_step(moves):
     assert int(vectors.take_outer_step(t, moving[0], s, out, moving[1], **options))
 
 
+@pytest.mark.sampled("False-37")
 @pytest.mark.parametrize("k", [1, 37, 64])
 @pytest.mark.parametrize("has_ties", [False, True])
 def test_top_k(k, has_ties):
@@ -206,6 +209,7 @@ def test_sums_and_quotients():
     assert same_bits(t, ((total + own * 0.37).double() / 7.3).float())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("count", [100, (1 << 18) + 1000])
 def test_digests(count):
     x = numbers(count, 1)

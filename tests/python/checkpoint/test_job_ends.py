@@ -39,6 +39,7 @@ def assert_holds_the_last_round(run, code):
     return round_, url
 
 
+@pytest.mark.full
 def test_a_run_leaves_its_model_in_a_folder_of_its_own(tmp_path):
     with Run(
         tmp_path, "DiLoCo", 23, loop="while not os.path.exists('go'): time.sleep(0.01)"
@@ -58,6 +59,7 @@ def test_a_run_leaves_its_model_in_a_folder_of_its_own(tmp_path):
     assert not (tmp_path / "checkpoints-3").exists()
 
 
+@pytest.mark.sampled("DiLoCo---islands=2 --nproc-per-node=2")
 @pytest.mark.parametrize(
     ("kind", "flags"),
     [
@@ -78,6 +80,7 @@ def test_a_stopped_job_resumes_from_its_last_round(tmp_path, kind, flags):
     assert {note["round"] for note in resumed.notes("began")} == {round_}
 
 
+@pytest.mark.full
 def test_elastic_workers_resume_from_the_folder_that_took_their_last_step(tmp_path):
     start = "settings['checkpoint_folder'] = os.path.abspath('spare')"
     options = {"start": start, "CHECKPOINT_URL": tmp_path / "bucket", "CHECKPOINT_EVERY": 2}
@@ -103,6 +106,7 @@ def test_a_stop_in_mid_round_keeps_the_moments_and_the_rounds_own_rate(tmp_path)
     assert (began["round"], began["has_moments"], began["lr"]) == (3, True, lr)
 
 
+@pytest.mark.full
 def test_a_resumed_job_still_knows_how_far_a_fresh_optimizer_moves(tmp_path):
     converges = "if done == 3: inner.param_groups[0]['lr'] = 1e-6"
     _, url = Run(tmp_path, "DiLoCo", 5, "", step=converges).ends(0)
@@ -112,6 +116,7 @@ def test_a_resumed_job_still_knows_how_far_a_fresh_optimizer_moves(tmp_path):
     assert not resumed.events("outlier")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["StreamingDiLoCo", "replicas"])
 def test_ctrl_c_waits_for_the_slow_checkpoint_of_a_script_that_hangs(tmp_path, kind):
     slow = "before_each_file(lambda: time.sleep(0.9))"  # In all, longer than any deadline.
@@ -124,6 +129,7 @@ def test_ctrl_c_waits_for_the_slow_checkpoint_of_a_script_that_hangs(tmp_path, k
         assert assert_holds_the_last_round(run, 130)[0] == 3
 
 
+@pytest.mark.sampled("DiLoCo-2")
 @pytest.mark.parametrize(("kind", "islands"), [("DiLoCo", 2), ("replicas", 2), ("elastic", 3)])
 def test_another_holder_writes_if_the_writer_dies(tmp_path, kind, islands):
     dies = "if island == 'island-0': before_each_file(die)"
@@ -132,6 +138,7 @@ def test_another_holder_writes_if_the_writer_dies(tmp_path, kind, islands):
     assert [event["signal"] for event in run.events("exited")].count(signal.SIGKILL) == 1
 
 
+@pytest.mark.full
 def test_sigterm_does_not_cut_a_checkpoint_that_outlasts_the_time_to_leave(tmp_path):
     slow = "before_each_file(lambda: time.sleep(0.01 if os.path.exists('go') else 2))"
     options = {"start": slow, "step": "time.sleep(0.01)", "CHECKPOINT_EVERY": FOREVER}
@@ -143,6 +150,7 @@ def test_sigterm_does_not_cut_a_checkpoint_that_outlasts_the_time_to_leave(tmp_p
         assert_holds_the_last_round(run, 0)
 
 
+@pytest.mark.full
 def test_a_job_with_too_few_islands_saves(tmp_path):
     dies = "if island == 'island-0' and done == 3: die()"
     run = Run(
@@ -151,12 +159,14 @@ def test_a_job_with_too_few_islands_saves(tmp_path):
     assert_holds_the_last_round(run, 4)
 
 
+@pytest.mark.full
 def test_the_only_island_saves_before_each_restart(tmp_path):
     fails = "assert rank == 0 or outer.steps_taken < 13"
     run = Run(tmp_path, "DiLoCo", FOREVER, "--nproc-per-node=2 --max-restarts=1", step=fails)
     assert assert_holds_the_last_round(run, 5)[0] == 6
 
 
+@pytest.mark.sampled("fail")
 @pytest.mark.parametrize("fault", ["fail", "hang"])
 def test_the_local_disk_takes_all_parts_if_the_store_fails_one(tmp_path, fault):
     broken = f"if rank: before_each_file({fault}, '/bucket/')"
@@ -166,6 +176,7 @@ def test_the_local_disk_takes_all_parts_if_the_store_fails_one(tmp_path, fault):
     assert f"on the local disk, because {tmp_path}/bucket" in run.log().splitlines()[-1]
 
 
+@pytest.mark.full
 def test_the_printed_command_resumes_from_the_local_disk_if_the_script_names_the_store(tmp_path):
     names = "settings['checkpoint_url'] = os.path.abspath('bucket')"
     run = Run(tmp_path, "DiLoCo", 3, "", start=f"{names}; before_each_file(fail, '/bucket')")
@@ -197,6 +208,7 @@ def test_a_refused_site_fails_the_run(tmp_path):
     assert "samples = 4097" in run.log().splitlines()[-1]
 
 
+@pytest.mark.sampled("replicas")
 @pytest.mark.parametrize("kind", ["DiLoCo", "replicas"])
 def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
     dies = "if island == 'island-0' and done == 3: session._checkpoints._site.places[0]"
@@ -213,6 +225,7 @@ def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
         assert resumed.log().count("goes on with the moments of round 2") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "flags"), [full("DiLoCo", ""), ("DiLoCo", "--nproc-per-node=2"), ("replicas", "")]
 )
@@ -232,6 +245,7 @@ def test_a_site_that_missed_the_end_stores_it_when_the_job_runs_again(tmp_path, 
     assert ours == theirs != []
 
 
+@pytest.mark.full
 def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):
     _, url = Run(tmp_path / "late", "DiLoCo", 30, "").ends(0)
     step = "time.sleep(0.2 if session.size == 1 and done < 30 else 0.003)"
@@ -259,6 +273,7 @@ def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
     assert not re.search("to export|NOT stored", down.log())
 
 
+@pytest.mark.full
 def test_a_site_that_left_before_a_stop_does_not_offer_its_old_model(tmp_path):
     step = "time.sleep(0.01)"
     with Run(tmp_path / "left", "DiLoCo", FOREVER, "--min-islands=2", step=step) as left:
@@ -323,6 +338,7 @@ def test_atoll_up_waits_for_the_host_with_the_newest_checkpoint(tmp_path):
     assert (code, re.findall(r"restored round (\d+)", out)) == (0, ["7"]), out + err
 
 
+@pytest.mark.full
 def test_atoll_up_saves_on_every_host_and_resumes(tmp_path):
     up = partial(up_on_two_hosts, tmp_path)
     first = up("first", FOREVER)

@@ -30,6 +30,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.sampled("ddp---min-islands=2 --nproc-per-node=1-2-0")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("how", "flags", "larger", "rounds"),

@@ -72,6 +72,7 @@ def test_credentials_for_a_prefix_suffice(server, monkeypatch):
     assert Reader().restore(storage) is not None
 
 
+@pytest.mark.full
 def test_a_large_file_uses_multipart_upload(server):
     """A single request is limited to 5 GB, and a tensor may be larger."""
     import s3fs
@@ -99,6 +100,7 @@ def test_writing_recovers_from_a_failing_store(server):
     assert job.kinds[-1] == "checkpoint"
 
 
+@pytest.mark.full
 def test_islands_of_one_bucket_write_one_copy_and_roll_back_there(server, tmp_path):
     url = "s3://runs/job"
     assert Run(tmp_path, "DiLoCo", 12, CHECKPOINT_URL=url).ends(0) == (12, url)

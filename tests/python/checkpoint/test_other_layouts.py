@@ -21,6 +21,7 @@ from variants import full
 SCRIPT = Path(__file__).with_name("layout_island.py")
 
 
+@pytest.mark.sampled("noloco-fsdp 2, ddp 3")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("method", "layouts"),

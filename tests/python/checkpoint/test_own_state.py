@@ -62,6 +62,7 @@ def test_own_parts_of_existing_checkpoints_are_kept():
     assert obsolete_own_parts(own[:5], shared=shared, keep=1) == []
 
 
+@pytest.mark.sampled("feedback")
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(

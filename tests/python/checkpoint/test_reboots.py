@@ -88,6 +88,7 @@ def first_round(run):
     return run.until(lambda: run.notes("began"))[0]["round"]
 
 
+@pytest.mark.full
 def test_a_stale_host_waits_for_the_newer_site_and_a_stopped_job_stays_down(sites):
     newest = sites.with_reef_ahead()
     palm = sites.boot("palm")
@@ -128,6 +129,7 @@ def test_the_host_reboots_alone_and_no_round_is_undone(sites, how):
     assert not list(sites.folder.glob("*/ended"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("decision", ["resume", full("rollback")])
 def test_a_newer_site_that_comes_after_all_is_an_alarm_until_a_decision(sites, decision):
     newest = sites.with_reef_ahead()

@@ -31,6 +31,7 @@ def stored(folder):
     return [one.key[0] for one in catalog.survey(f"{folder}/checkpoints") if one.is_sound]
 
 
+@pytest.mark.full
 def test_each_sample_once_through_a_kill_a_join_and_the_death_of_all(tmp_path):
     batch = "if (island, done, os.environ['ATOLL_RESTART']) == ('island-0', 4, '0'): die()\n"
     batch += "if not os.path.exists('go'): is_old = True\n"
@@ -54,6 +55,7 @@ def test_each_sample_once_through_a_kill_a_join_and_the_death_of_all(tmp_path):
     assert sorted(sample for note in drawn for sample in note["samples"]) == [*range(SAMPLES)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flags", [full(""), "--nproc-per-node=2"], ids=["plain", "sharded"])
 def test_orders(tmp_path, flags):
     start = "if os.path.exists('back'): rounds = int(open('back').read())"
@@ -91,6 +93,7 @@ def test_orders(tmp_path, flags):
     assert journal.audit(journal.read(tmp_path), samples=SAMPLES, passes=0).skipped_rounds
 
 
+@pytest.mark.sampled("elastic")
 @pytest.mark.parametrize("kind", ["replicas", "elastic"])
 def test_no_state_is_lost_if_all_die_after_a_checkpoint(tmp_path, kind):
     step = "if done == 3:\n while not os.path.exists('go'): time.sleep(0.02)\n die()"

@@ -106,6 +106,7 @@ def digest_of(url: str, entry: PartEntry) -> str:
     return xxhash.xxh3_128_hexdigest(b"".join(part.numpy().tobytes() for part in parts))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("before", "after", "stored"), [(3, 2, True), (1, 3, False)], ids=["3-to-2", "1-to-3"]
 )
@@ -135,6 +136,7 @@ def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, befo
     assert last.round == result.rounds  # the last one is written at the end
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_repeated_kills_lose_and_repeat_no_sample(start, tmp_path):
     """Kills the job during or after a write, and restarts it with a random number of islands.
@@ -179,6 +181,7 @@ def test_islands_that_all_die_resume_from_the_checkpoint(start, tmp_path):
         assert len(rounds) == len(set(rounds))
 
 
+@pytest.mark.full
 def test_the_next_oldest_writes_when_the_writer_dies(start, tmp_path):
     url = str(tmp_path / "run")
     run = start(tmp_path / "first", url, 2, "--max-restarts", "0")
@@ -195,6 +198,7 @@ def test_the_next_oldest_writes_when_the_writer_dies(start, tmp_path):
     assert audit(read(run.folder), samples=SAMPLES, passes=1).problems == ()
 
 
+@pytest.mark.full
 def test_a_full_disk_does_not_stop_a_job(start, tmp_path, small_disk):
     """Two checkpoints of 0.48 MB fit, and none is ever deleted."""
     run = start(tmp_path / "first", str(small_disk / "run"), 2)

@@ -73,6 +73,7 @@ def test_older_checkpoints_span_the_run_within_their_bound():
         assert newest < 20 or (old[0] < 0.75 * newest and old[-1] > 0.6 * newest)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_stopped_job_goes_back_to_its_last_healthy_round(tmp_path, cli, skips):
     url = tmp_path / "run"
@@ -130,6 +131,7 @@ def test_a_rollback_at_one_site_wins_over_the_newer_rounds_of_another(tmp_path, 
     assert listing(cli, tmp_path / "disk-of-island-0")[9][1:] == ("aside",)
 
 
+@pytest.mark.sampled("replicas-")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "flags"),
@@ -154,6 +156,7 @@ def test_a_running_job_goes_back(tmp_path, kind, flags):
     assert (checked.problems, checked.skipped_rounds) == ((), (run.round - 10) * skips)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_ruined_job_goes_back_by_itself_as_often_as_it_may(tmp_path):
     step = "time.sleep(0.01)\nif outer.steps_taken == 60: data *= 1000"
@@ -166,6 +169,7 @@ def test_a_ruined_job_goes_back_by_itself_as_often_as_it_may(tmp_path):
         assert len(run.events("restarting")) == 2
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [full("DiLoCo"), "StreamingDiLoCo", full("replicas")])
 def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):

@@ -99,6 +99,7 @@ def export_matches(run: ShardedRun, url: Path) -> bool:
     )
 
 
+@pytest.mark.full
 def test_killed_replicas_resume_bit_for_bit(start, tmp_path, capsys, monkeypatch):
     url = tmp_path / "run"
     with monkeypatch.context() as patch:

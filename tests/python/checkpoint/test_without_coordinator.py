@@ -53,6 +53,7 @@ def paste(line, folder, log):
         return subprocess.Popen(["bash", "-c", line], **options)
 
 
+@pytest.mark.full
 def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp_path, started):
     assert atoll("certs", "init", "--job=reef", cwd=tmp_path).returncode == 0
     port, certs, sites = free_port(), tmp_path / "certs", {}
@@ -99,6 +100,7 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
         assert run.notes("began")[-1]["has_moments"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["DiLoCo --nproc-per-node=2", "replicas"])
 def test_an_op_outlasts_its_timeout_and_goes_on_with_the_coordinator(tmp_path, started, kind):
     port, (kind, _, flags) = free_port(), kind.partition(" ")
@@ -139,6 +141,7 @@ def test_a_site_that_leaves_does_not_offer_its_round_and_a_host_stops_the_job(tm
     assert ["to export" in run.log() for run in (first, host, last)] == [False, False, True]
 
 
+@pytest.mark.sampled("loop-0")
 @pytest.mark.parametrize(("when", "code"), [("step", 143), ("loop", 0)])
 def test_a_script_that_sigterm_cuts_short_does_not_look_finished(tmp_path, when, code):
     once = "if not session.leaving: import signal; os.kill(os.getpid(), signal.SIGTERM)"

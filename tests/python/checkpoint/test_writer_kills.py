@@ -82,6 +82,7 @@ def unfinished(url: str) -> list[Path]:
     return hidden + [p for p in root.glob("round-*") if not (p / "manifest.json").exists()]
 
 
+@pytest.mark.sampled("-1")
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(300)

@@ -99,6 +99,7 @@ def train(session: Session, rounds: int) -> torch.Tensor:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
+@pytest.mark.full
 def test_a_method_runs_shard_group_by_shard_group():
     with ExitStack() as stack:
         coordinator = stack.enter_context(Coordinator(min_islands=2))

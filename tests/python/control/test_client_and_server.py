@@ -220,6 +220,7 @@ HTTP = b"GET /metrics HTTP/1.1\r\nHost: reef\r\n\r\n"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "garbage",
     [b"\x00" * 100, bytes(range(256)) * 40, HTTP, PREFACE + b"\xff" * 9, PREFACE + b"\x00\x40\x00"],

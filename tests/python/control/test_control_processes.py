@@ -118,6 +118,7 @@ def hold_the_interpreter_lock(island: Running, seconds: int) -> None:
     island.until(lambda line: line == "holds")
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_held_interpreter_lock_is_slow_and_a_frozen_process_is_dead(start, monkeypatch):
     """Runs three jobs concurrently, so that their timeouts overlap."""
@@ -164,6 +165,7 @@ def test_ops_continue_while_the_coordinator_is_killed_and_restarted(start, tmp_p
     b.until_epoch(2)
 
 
+@pytest.mark.sampled("2")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signalled_coordinator_stops_its_islands(start, number):
     port = free_port()

@@ -49,6 +49,7 @@ with atoll.join({"coordinator": sys.argv[1], "job": "reef"}) as session:
 """
 
 
+@pytest.mark.sampled("exit")
 @pytest.mark.parametrize("does", ["pipe", "pool", "exit", "collective"])
 def test_a_forked_child_leaves_the_session_intact(does):
     with harness.Coordinator() as coordinator:

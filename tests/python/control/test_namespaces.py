@@ -75,6 +75,7 @@ def measured(lines: Lines) -> _core.Topology:
     return _core.Topology(encode(ids, figures))
 
 
+@pytest.mark.full
 def test_weights_follow_the_lines():
     topology = measured(Lines(mbit=(80, 80, 16, 80), sites=(0, 0, 0, 0)))
     # The slow island reduces no part, because its own contributions already saturate its line.
@@ -85,6 +86,7 @@ def test_weights_follow_the_lines():
     assert seconds["direct"] < seconds["ring"]
 
 
+@pytest.mark.full
 def test_the_ring_crosses_a_slow_line_as_seldom_as_it_can():
     lines = Lines(mbit=(80, 80, 80, 80), sites=(0, 1, 0, 1), between_mbit=16)
     ring = measured(lines).ring

@@ -175,6 +175,7 @@ def test_an_island_behind_nat_trains_with_a_reachable_one(tmp_path):
         assert job.status()["relayed"] == []
 
 
+@pytest.mark.full
 def test_two_islands_behind_nat_train_through_a_relay(tmp_path):
     with namespaces(2) as (hub, homes), contextlib.ExitStack() as at_end:
         job = Job(tmp_path, hub, at_end)

@@ -53,6 +53,7 @@ def a_day_ahead(monkeypatch):
     monkeypatch.setattr(server.IslandClocks, "heard", shifted)
 
 
+@pytest.mark.full
 def test_the_verdict_names_a_wrong_clock_while_its_island_is_there(certs, a_day_ahead):
     identity = issue(certs, "early", 9 * DAY_S)
     with coordinator(certs) as boss:

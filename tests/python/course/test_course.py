@@ -39,6 +39,7 @@ def test_the_steps_left_are_the_fewest_that_reach_the_goal(goal, done, pace):
     assert not steps or fraction_of(done + work_of(steps - 1, pace), goal) < 1
 
 
+@pytest.mark.full
 @settings(derandomize=True)
 @given(st.binary(), works(0), st.text(max_size=9))
 def test_a_report_leaves_the_memo_as_it_was(memo, work, name):
@@ -47,6 +48,7 @@ def test_a_report_leaves_the_memo_as_it_was(memo, work, name):
     assert report.split(memo) == (memo, None)
 
 
+@pytest.mark.sampled("delayed")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_change_outlives_the_island_that_asked_and_reaches_a_joiner(name):
     seen = {}
@@ -96,6 +98,7 @@ def test_a_resumed_job_keeps_its_changes_and_its_clock(tmp_path):
     assert (outer.outer_lr, outer.progress.steps, outer.progress.samples) == (0.1, 18, 18 * 8)
 
 
+@pytest.mark.sampled("quorum")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_in_tokens_gets_longer_when_an_island_is_lost(name):
     def on_step(job, island, round_, step):

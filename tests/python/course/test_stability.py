@@ -20,6 +20,7 @@ def test_the_bound_is_where_a_root_leaves_the_unit_circle(mu, is_late):
     assert radius(with_defaults(None, mu, is_late=is_late)[0]) < 1
 
 
+@pytest.mark.sampled("eager")
 @pytest.mark.processes
 @pytest.mark.parametrize("overlap", ["delayed", "eager"])
 def test_a_stored_job_keeps_its_unstable_rate_with_a_warning(overlap, tmp_path, caplog):

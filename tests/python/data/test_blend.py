@@ -17,6 +17,7 @@ from atoll.errors import MismatchError
 A, B, C = range(90), range(100, 150), range(200, 231)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_sample_is_skipped_or_repeated_through_changes_and_lost_shares(seed):
     rng, members, seen = random.Random(seed), [bytes([n]) * 16 for n in range(3)], Counter()

@@ -6,6 +6,7 @@ from island_job import run
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
+@pytest.mark.full
 def test_every_process_gets_distinct_samples(tmp_path):
     """A step takes 32 samples in full batches, and leftovers carry over to the next pass."""
     outcome = run(

@@ -26,6 +26,7 @@ def test_a_shard_that_one_island_cannot_read_goes_to_another(tmp_path):
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_mixture_is_read_through_a_kill(tmp_path):
     """The smaller of two streams repeats, but no sample is used twice in one of its passes."""
@@ -43,6 +44,7 @@ def test_a_mixture_is_read_through_a_kill(tmp_path):
     assert by_source[0] >= samples_in(24)
 
 
+@pytest.mark.sampled("few-shards")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker", "shards"),
@@ -60,6 +62,7 @@ def test_irregular_rounds_and_islands_use_every_sample_once(tmp_path, worker, sh
     assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "settings"),

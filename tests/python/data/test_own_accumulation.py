@@ -27,6 +27,7 @@ pathlib.Path(folder, session.island).write_text(json.dumps([count, seen, digest]
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "small"), [("sized", "island-0"), ("sized", "island-1"), ("stream", "island-1")]

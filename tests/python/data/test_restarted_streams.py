@@ -20,6 +20,7 @@ def start():
     yield from starting(StreamRun)
 
 
+@pytest.mark.full
 def test_two_restarts_lose_and_repeat_no_sample(start, tmp_path):
     url, runs = str(tmp_path / "run"), []
     for number, islands in enumerate((3, 1, 2)):

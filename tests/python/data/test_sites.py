@@ -60,6 +60,7 @@ def check(folder, kind, model, passes=1):
     assert model.min() > 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", [list, stream_of])
 @pytest.mark.parametrize("timing", OPTIONS)
 def test_a_pass_waits_for_a_site_that_has_died(tmp_path, caplog, timing, kind):

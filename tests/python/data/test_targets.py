@@ -52,6 +52,7 @@ def test_the_model_is_the_one_of_a_single_machine(is_stream, by_token, part):
     assert run_islands(script)[0] == pytest.approx({"a": part, "b": part})
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_adam_does_not_let_the_heavier_site_win_outright(caplog):
     def script(session):

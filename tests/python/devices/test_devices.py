@@ -21,6 +21,16 @@ def run(*words):
     return forked.run([*STAND_IN, *words], imported=imported, timeout=240)
 
 
+@pytest.mark.sampled(
+    "refused_pinning",
+    "foreign_threads",
+    "copies_share_a_stream",
+    "process_groups",
+    "fused_after_a_resume",
+    "cuda_graphs",
+    "no_compiler",
+    "steps_without_a_wait",
+)
 @pytest.mark.parametrize(
     "name",
     [
@@ -66,6 +76,7 @@ MOST_COSTS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not STAND_IN, reason="only the stand-in counts")
 def test_a_rounds_memory_traffic_waits_and_kernels_are_bounded_and_predicted():
     done = run(HERE / "round_costs.py")
@@ -77,6 +88,7 @@ def test_a_rounds_memory_traffic_waits_and_kernels_are_bounded_and_predicted():
         assert costs["device"] == pytest.approx(costs["predicted"], rel=0.03), case
 
 
+@pytest.mark.sampled("--method=streaming --outer-on-host")
 @pytest.mark.parametrize("options", ["", "--method=streaming --outer-on-host"])
 def test_pretraining_evaluates_saves_and_resumes(options, tmp_path):
     (text := tmp_path / "text").write_bytes(Path(argparse.__file__).read_bytes()[:20000])

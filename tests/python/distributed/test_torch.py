@@ -90,6 +90,7 @@ def reduce_until_it_fails(store, rank, device, pipe):
     dist.destroy_process_group()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(
     ("signal_number", "message"), [(signal.SIGKILL, "process has died"), (signal.SIGSTOP, "heard")]

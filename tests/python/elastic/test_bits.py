@@ -69,6 +69,7 @@ def test_sums_in_the_workers_order_would_differ(monkeypatch):
     assert not torch.equal(parameters(2), parameters(3))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("moment", "nth", "dead", "tied"),
     [(*at, ("w0", "w4")[n % 2], False) for n, at in enumerate(MOMENTS)]
@@ -105,6 +106,7 @@ def test_a_loss_changes_no_bit_with_interleaved_stages(moment, nth):
     step_and_compare(island)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ELASTIC_SEEDS", "12")) // 3))
 def test_any_history_has_the_reference_runs_bits(seed):
     """Mixes losses, joins, leaves, and changes of pipeline depth and interleaving."""

@@ -19,6 +19,7 @@ from atoll.elastic.transition import first_layout
 pytestmark = pytest.mark.training
 
 
+@pytest.mark.full
 def test_equal_layers_compile_once_and_a_loss_changes_no_bit():
     eager = replace(
         task(micro_batches=3, vshards=2),

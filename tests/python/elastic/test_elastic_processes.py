@@ -127,6 +127,7 @@ KILLS = [
 ]
 
 
+@pytest.mark.sampled("parameters-1-False")
 @pytest.mark.parametrize(("death", "chunks", "tied"), KILLS, ids=lambda x: getattr(x, "what", x))
 def test_a_kill_changes_no_bit(death, chunks, tied, tmp_path):
     scenario = Scenario(steps=STEPS, deaths=(death,), chunks=chunks, tied=tied)
@@ -139,6 +140,7 @@ def test_a_kill_changes_no_bit(death, chunks, tied, tmp_path):
             assert all(each.stage_of_layer(0) != each.stage_of_layer(3) for each in layouts)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "what",
     ["nodes", *(pytest.param(w, marks=full) for w in ("gradient", "prepared", "parameters"))],

@@ -87,6 +87,7 @@ def begin(members: list[Member]) -> Simulation:
     return simulation
 
 
+@pytest.mark.full
 def test_workers_with_different_arithmetic_are_refused():
     """A different instruction set is enough."""
     ours, others = fingerprint(), fingerprint_of("default")

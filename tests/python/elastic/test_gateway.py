@@ -149,6 +149,7 @@ if name == "island-0" and len(losses) > 28 and not (folder / "back").exists():
     assert first["evaluated"] < first["losses"][0] / 4
 
 
+@pytest.mark.full
 def test_the_method_of_the_manual_joins_an_elastic_island_and_an_ordinary_one(tmp_path):
     config = {"method": "SignLoCo", "options": {}, "limit": {"rounds": 2}, "samples": 1200}
     with (
@@ -164,6 +165,7 @@ def test_the_method_of_the_manual_joins_an_elastic_island_and_an_ordinary_one(tm
     command("audit", job.folder, other.folder)
 
 
+@pytest.mark.full
 def test_a_death_in_any_order_changes_no_bit_and_the_steps_are_torchs(tmp_path):
     each = "len(losses) == 5 and outer.change(lr_scale=0.5)"
     config = STREAMING | {"limit": {"epochs": 2}, "samples": 87, "each": each}
@@ -215,6 +217,7 @@ def test_a_method_does_what_it_does_on_ordinary_islands(method, options, tmp_pat
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.full
 def test_a_gateway_gives_values_to_a_compiled_model_on_the_meta_device():
     with torch.device("meta"):
         model, names = make_model(), set()
@@ -231,6 +234,7 @@ def test_auto_leaves_copies_a_tenth_of_a_round():
         assert AutoPolicy().choose(course, [heard], round_=9, islands=2)[0]["sync_every"] == steps
 
 
+@pytest.mark.full
 def test_a_job_resumes_with_its_moments_and_other_workers(tmp_path):
     config = STREAMING | {"before": "schedule.gamma = 1.0", "samples": 200}
     config["options"] = config["options"] | {"delay_steps": 0}
@@ -241,6 +245,7 @@ def test_a_job_resumes_with_its_moments_and_other_workers(tmp_path):
     assert_same_bits(resumed, whole | {"losses": whole["losses"][8:]})
 
 
+@pytest.mark.full
 def test_a_gateway_that_fails_goes_on_with_the_stored_moments(tmp_path):
     each = "len(losses) == 4 and session.save(); assert len(losses) < 13 or not is_first"
     config = DILOCO | {"limit": {"rounds": 4}, "each": each}
@@ -284,6 +289,7 @@ more["dtype"] = torch.bfloat16
     assert_same_bits(result["model"]["1.weight"], make_model()[1].weight.data)
 
 
+@pytest.mark.full
 def test_auto_is_steered_paused_and_rolled_back(tmp_path):
     each = "(folder / 'rate').write_text(str(outer.settings['lr_scale'])); time.sleep(0.01)"
     config = {"method": "Auto", "options": {"sync_every": 4}, "limit": {"steps": 10**6}}
@@ -306,6 +312,7 @@ def test_auto_is_steered_paused_and_rolled_back(tmp_path):
     command("audit", job.folder)
 
 
+@pytest.mark.full
 def test_new_workers_do_not_pass_for_those_that_all_died(tmp_path):
     each = "is_first and len(losses) == 9 and wait((folder / 'go').exists)"
     config = DILOCO | {"limit": {"rounds": 4}, "each": f"print('took', len(losses)); {each}"}
@@ -319,6 +326,7 @@ def test_new_workers_do_not_pass_for_those_that_all_died(tmp_path):
     assert len(result["losses"]) == 8, "it has gone on from round 2"
 
 
+@pytest.mark.full
 def test_losing_too_many_workers_is_told_without_a_traceback(tmp_path):
     deaths = {f"island-0-worker-{number}": ("agree", 1, 10) for number in (0, 1)}
     config = DILOCO | {"limit": {"rounds": 3}, "deaths": deaths}
@@ -331,6 +339,7 @@ def test_losing_too_many_workers_is_told_without_a_traceback(tmp_path):
     assert "Traceback" not in job.log()
 
 
+@pytest.mark.full
 def test_an_island_starts_without_a_worker_that_cannot(tmp_path):
     before = "assert name != 'island-0-worker-1', 'no such device'"
     config = DILOCO | {"limit": {"rounds": 1}, "each": "wait((folder / 'go').exists)"}
@@ -340,6 +349,7 @@ def test_an_island_starts_without_a_worker_that_cannot(tmp_path):
         assert len(results_of(job)[0]["losses"]) == 4
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("islands", "config", "text"),
     [

@@ -38,6 +38,7 @@ def members(
     ]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("chunks", [1, 2])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_a_run_without_failures_matches_the_reference(trained, schedule, chunks):
@@ -46,6 +47,7 @@ def test_a_run_without_failures_matches_the_reference(trained, schedule, chunks)
     simulation.check()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("seed", "tied"),
     [(seed, False) for seed in range(SEEDS)] + [(seed, True) for seed in range((SEEDS + 1) // 3)],

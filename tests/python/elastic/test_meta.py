@@ -85,6 +85,7 @@ def test_a_worker_makes_only_its_layers_and_on_its_device():
     assert made == {("2", FAKE_DEVICE), ("3", FAKE_DEVICE)}
 
 
+@pytest.mark.full
 def test_an_island_trains_saved_weights_from_the_meta_device():
     saved = build("example", "cpu")
 

@@ -50,6 +50,7 @@ def all_equal(actual: list[torch.Tensor], expected: list[torch.Tensor]) -> bool:
     return all(map(torch.equal, actual, expected)) and len(actual) == len(expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("which", ["plain", "tied", "heavily tied"])
 def test_the_newest_checkpoint_holds_the_trained_parameters(which, tmp_path):
     trained = heavily_tied() if which == "heavily tied" else task(vshards=6, tied=which == "tied")

@@ -138,6 +138,7 @@ def test_tied_layers_on_one_worker_share_memory(kind):
     assert head.logits.weight.data_ptr() == embedding.tokens.weight.data_ptr()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["tied", "heavily tied"])
 @pytest.mark.parametrize("seed", range(2))
 def test_any_layout_has_the_reference_runs_bits(seed, kind):
@@ -151,6 +152,7 @@ def test_any_layout_has_the_reference_runs_bits(seed, kind):
         assert_equal(island, reference)
 
 
+@pytest.mark.sampled("1")
 @pytest.mark.parametrize("seed", range(3))
 def test_any_history_has_the_reference_runs_bits(seed):
     """The tied layers move into one stage and apart again."""

@@ -66,6 +66,7 @@ def assert_like_torch(layers, model, optimizer, scheduler):
     torch.testing.assert_close(trained.state_dict(), model.state_dict(), rtol=0, atol=2e-6)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     "options",
     [

@@ -65,6 +65,7 @@ def test_one_island_is_killed_and_one_joins(play, monkeypatch, tmp_path):
     assert islands_alive(tmp_path) == []
 
 
+@pytest.mark.full
 def test_the_seed_determines_the_victim(play):
     def victim(seed):
         return play("--seed", seed)[1].partition("SIGKILL to ")[2].split()[0]
@@ -73,6 +74,7 @@ def test_the_seed_determines_the_victim(play):
     assert first == victim("5")
 
 
+@pytest.mark.full
 def test_a_hanging_job_fails_and_leaves_no_process(play, monkeypatch, tmp_path):
     monkeypatch.setattr(demo, "STALL_S", 5.0)  # longer than a process takes to start
     status, _, errors = play(fault="hang")

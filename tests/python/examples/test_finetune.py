@@ -164,6 +164,7 @@ def test_alone_it_learns_an_answer_and_saves_the_model(folder, tmp_path, monkeyp
     assert saved.lm_head.weight.equal(trainer.model.lm_head.weight.cpu())
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.training
@@ -181,6 +182,7 @@ def test_two_processes_of_a_site_train_one_model(folder, tmp_path):
     assert after < before - 0.5
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.training
 def test_pretraining_with_a_given_tokenizer_exports_it(folder, tmp_path):

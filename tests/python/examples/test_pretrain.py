@@ -55,6 +55,7 @@ def reports(text: str) -> dict[int, tuple[float, float]]:
     return {int(match[1]): (float(match[2]), float(match[3])) for match in REPORT.finditer(text)}
 
 
+@pytest.mark.full
 def test_standalone_training_learns_and_is_reproducible(options):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     words = [SCRIPT, *options, "--steps=30", "--warm-up=5", "--accumulate=2"]
@@ -68,6 +69,7 @@ def test_standalone_training_learns_and_is_reproducible(options):
     assert first[6][0] < first[1][0] - 0.5
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, method, tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
@@ -123,6 +125,7 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(laun
     assert audit(journals, samples=samples, passes=passes).problems == ()
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "more", [[], full(["--layers=4", "--method=streaming"])], ids=["auto", "streaming"]

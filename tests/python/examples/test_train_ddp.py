@@ -29,6 +29,7 @@ def test_standalone_training_learns_and_is_reproducible():
     assert runs[0].stdout == runs[1].stdout
 
 
+@pytest.mark.full
 def test_its_checkpoints_have_a_loss(tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     env["ATOLL_CHECKPOINT_URL"] = str(tmp_path)

@@ -22,6 +22,7 @@ def train(log_dir: Path, *words: str, **options) -> subprocess.CompletedProcess[
     return forked.run([SCRIPT, *SMALL.split(), *words], env=env, timeout=100, **options)
 
 
+@pytest.mark.full
 def test_standalone_training_learns_and_is_reproducible(tmp_path):
     runs = [train(tmp_path), train(tmp_path, imported=None)]
     assert [(run.returncode, run.stderr) for run in runs] == [(0, ""), (0, "")]
@@ -37,6 +38,7 @@ def test_an_unknown_option_is_an_error(tmp_path):
     assert "unrecognized arguments: --widht" in run.stderr
 
 
+@pytest.mark.sampled("sparseloco")
 @pytest.mark.parametrize("method", ["streaming", "sparseloco"])
 def test_other_methods_train_too(tmp_path, method):
     run = train(tmp_path, "--method", method)

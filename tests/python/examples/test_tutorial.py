@@ -17,6 +17,7 @@ from atoll_launcher.islands.own_address import address_for_joiners
 from launched import until
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.training

@@ -40,6 +40,7 @@ ADAPTERS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", ADAPTERS)
 def test_an_adapter_has_the_jobs_logits(tmp_path, kind):
     family, config = ADAPTERS[kind]

@@ -44,6 +44,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("how", ["from scratch", "half frozen", "without a description"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_family_has_the_jobs_logits(tmp_path, monkeypatch, family, how):

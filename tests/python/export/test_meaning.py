@@ -37,6 +37,7 @@ def job_with(folder, **other):
     return run_islands(lambda session: train(session, models[session.island]), checkpoint_url=urls)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("other", "named"),
     [

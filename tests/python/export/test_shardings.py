@@ -33,6 +33,7 @@ def train(folder, processes, *words, groups=None):
     return shape
 
 
+@pytest.mark.sampled("2-2-fsdp2 lora")
 @pytest.mark.parametrize(
     ("processes", "groups", "words"),
     [
@@ -61,6 +62,7 @@ def test_the_export_has_the_jobs_logits(tmp_path, processes, groups, words):
             exported(tmp_path, "other", model=saved(tmp_path, seed=1, **shape))
 
 
+@pytest.mark.full
 def test_tensors_that_the_script_has_split_itself_are_refused(tmp_path):
     train(tmp_path, 2, "by hand", "all")
     with pytest.raises(MisuseError, match="hold different tensors named"):

@@ -89,6 +89,7 @@ def write_and_die(path, member, part, *, at):
         os._exit(code)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("note", ["first", "second"], ids=["same files", "other files"])
 def test_a_kill_at_any_moment_leaves_one_version(tmp_path, note):

@@ -114,6 +114,7 @@ def test_a_folder_follows_through_kills_and_a_rollback_to_the_last_round(tmp_pat
     assert ran == [f"{round_} model.safetensors" for round_, _ in follower.versions()]
 
 
+@pytest.mark.full
 def test_a_script_follows_over_tls_and_the_relay_and_may_do_nothing_else(tmp_path):
     certs = tmp_path / "certs"
     assert launched.atoll("certs", "init", "--job", "reef", "--dir", certs).returncode == 0
@@ -169,6 +170,7 @@ def assert_may_only_follow(address, identity):
             assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED, method.name
 
 
+@pytest.mark.full
 def test_a_frozen_follower_holds_up_no_round_and_is_told_what_it_has_missed(tmp_path):
     job, address = start(tmp_path, "--islands=1")
     with job, Command(tmp_path, address) as follower:

@@ -43,6 +43,7 @@ def digests(records: dict[str, dict[int, Round]], round_: int) -> list[str]:
     return [rounds[round_][0] for _, rounds in sorted(records.items())]
 
 
+@pytest.mark.sampled("sparse")
 @pytest.mark.parametrize("name", METHODS)
 def test_an_island_sends_only_one_copy(name, tmp_path):
     method, options = METHODS[name]
@@ -69,6 +70,7 @@ def test_a_replica_that_differs_is_healed(tmp_path):
     assert "island-0" in text
 
 
+@pytest.mark.full
 def test_processes_on_several_machines_send_one_copy_too(tmp_path):
     records = run(tmp_path, "DiLoCo", "{}", "apart")
     for round_ in range(1, ROUNDS + 1):
@@ -78,6 +80,7 @@ def test_processes_on_several_machines_send_one_copy_too(tmp_path):
     assert sent / 2 < 4 * parameters * 1.1
 
 
+@pytest.mark.full
 def test_a_late_process_makes_its_whole_island_late(tmp_path):
     records = run(tmp_path, "DiLoCo", '{"straggler_s": 1.0}', "late")
     last = {rounds[max(rounds)][0] for rounds in records.values()}

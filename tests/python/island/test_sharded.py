@@ -42,6 +42,7 @@ def reference() -> dict[str, torch.Tensor]:
     return theta
 
 
+@pytest.mark.sampled("fsdp-cpu")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("how", ["fsdp", "ddp"])
 def test_each_process_exchanges_within_its_shard_group(how, device, tmp_path, monkeypatch):
@@ -55,6 +56,7 @@ def test_each_process_exchanges_within_its_shard_group(how, device, tmp_path, mo
     assert not torch.equal(expected["0.weight"], model()[0].weight)
 
 
+@pytest.mark.full
 def test_shards_leave_after_the_same_round(tmp_path):
     leaver = SCRIPT.with_name("sharded_leaver.py")
     printed = run_islands(tmp_path, leaver, str(tmp_path), "island-1", at_least=1)

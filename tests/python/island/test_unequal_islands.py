@@ -126,6 +126,7 @@ if "UNEQUAL" in os.environ:
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("large", "small"), [*(full(*one) for one in SIZES[:-1]), SIZES[-1]])
 def test_a_small_island_computes_the_bits_of_a_large_one(sites, large, small):
     equal = run(sites("equal"), [large, large], None, EXACT)
@@ -137,6 +138,7 @@ def test_a_small_island_computes_the_bits_of_a_large_one(sites, large, small):
     assert not {digest for _, digest in shared} & {one["first"] for one in unequal.records("first")}
 
 
+@pytest.mark.full
 def test_replicated_moments_stay_equal_among_three_islands(sites):
     job = {"inside": "ddp", "method": "DesLoc", "options": {"moments_every": [1, 1]}}
     ended = run(
@@ -145,6 +147,7 @@ def test_replicated_moments_stay_equal_among_three_islands(sites):
     assert len({digests[2:] for digests in ended.final_digests()}) == 1
 
 
+@pytest.mark.full
 def test_every_sample_is_used_once_and_shares_follow_the_processes(sites):
     once, stream = {"epochs": 1}, {"epochs": 1, "stream": True}
     quorum = {**STREAMING, "options": {**STREAMING["options"], "quorum": 2}}
@@ -194,6 +197,7 @@ def test_the_processes_of_an_expelled_island_come_back_together(sites, sizes):
         assert len({one["shared"] for one in here.records("shared", job=number)}) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("inside", "sizes"), [full("ddp", SIZES[0]), ("fsdp", SIZES[-1])])
 def test_islands_join_and_are_killed(sites, inside, sizes):
     here, (large, small) = sites(), sizes

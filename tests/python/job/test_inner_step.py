@@ -95,6 +95,7 @@ def test_an_unknown_optimizer_is_named_once_and_left_alone(caplog):
     assert caplog.text.count("does not know the optimizer NoAdam") == 1
 
 
+@pytest.mark.sampled("True")
 @pytest.mark.parametrize("has_closure", [False, True])
 def test_a_compiled_step_gets_every_rule_and_is_not_compiled_anew(has_closure):
     graphs = []

@@ -25,6 +25,7 @@ def read(folder: Path, island: str, pids: list[str]) -> list[list[StepRecord]]:
     ]
 
 
+@pytest.mark.full
 def test_a_restarted_island_has_the_job_s_schedule_and_scale(tmp_path):
     seen = tmp_path / "seen"
     seen.mkdir()

@@ -58,6 +58,7 @@ class Recorder:
 ALL = {**METHODS, **DIVERGENT}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ALL)
 def test_a_joiner_begins_where_the_others_are(name):
     recorder = Recorder()
@@ -78,6 +79,7 @@ def test_a_joiner_begins_where_the_others_are(name):
     assert len({str(drawn) for drawn in recorder.drawn.values()}) == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "streaming", "noloco"])
 def test_kept_objects_resume_from_a_checkpoint(name, tmp_path):
     settings = {"checkpoint_url": str(tmp_path / "saved"), "checkpoint_every": 2}

@@ -48,6 +48,7 @@ def train(calls, kind="Auto", steps=30, has_warm_up=False, batches=None):
     return count
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("calls", "message"),
     [
@@ -75,12 +76,14 @@ def test_a_warm_up_that_is_never_stepped_is_named():
         train("backward step zero outer", has_warm_up=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("count", [30, 2000])
 def test_a_loop_with_its_own_loader_needs_outer_step_too(count):
     with pytest.raises(LoopError, match=rf"outer.step\(\) in {min(count, 400)} steps"):
         train("backward step zero", batches=[DATA[:8]] * count)
 
 
+@pytest.mark.sampled("outer")
 @pytest.mark.parametrize(
     "calls",
     [
@@ -118,6 +121,7 @@ def train_replica(calls, *, has_own_data=False, **options):
     return model[0].weight
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("has_own_data", [False, True])
 @pytest.mark.parametrize(
     ("calls", "message"),
@@ -154,6 +158,7 @@ def test_a_scaler_may_skip_many_steps():
     assert 0 < inner.state[model[0].weight]["step"] < 60 - 30
 
 
+@pytest.mark.sampled("False")
 @pytest.mark.parametrize("clears_critic", [True, False])
 def test_a_generator_may_add_to_its_critics_gradients(clears_critic):
     models = torch.nn.ModuleList([torch.nn.Linear(8, 8), net()])
@@ -193,6 +198,7 @@ def test_islands_with_identical_batches_are_named_despite_their_dropout(is_same)
     assert named == ({("a", "b")} if is_same else set())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("clears", "foreach"), [(None, None), (True, None), (False, None), (False, True)]
 )

@@ -133,6 +133,7 @@ def scheduled(make, *, is_kept=True, sync_every=6, **limit):
     return script
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("b_is_slow")
 @pytest.mark.parametrize(("name", "is_kept"), [*zip(SCHEDULES, itertools.cycle([True, False]))])
 def test_a_slow_islands_schedule_ends_with_the_job_and_nobody_is_left_out(name, is_kept):
@@ -143,6 +144,7 @@ def test_a_slow_islands_schedule_ends_with_the_job_and_nobody_is_left_out(name, 
     assert not [event for event in events if event.kind == "outlier"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["cosine", "one cycle", "transformers"])
 def test_a_schedule_made_for_one_islands_passes_ends_with_the_job(name):
     ended, _ = run_islands(scheduled(SCHEDULES[name], samples=8 * STEPS))
@@ -156,6 +158,7 @@ def test_a_loop_for_each_pass_is_told_how_its_schedule_ends_with_the_job(caplog)
     assert "session.batches epochs=3" in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["one cycle", "sequence"])
 def test_one_cycle_keeps_its_last_rate_in_a_longer_job(name):
     with alone() as session:
@@ -246,6 +249,7 @@ BY_HAND = {
 }
 
 
+@pytest.mark.sampled("by its own count")
 @pytest.mark.usefixtures("b_is_slow")
 @pytest.mark.parametrize("way", BY_HAND)
 def test_a_rate_that_is_set_by_hand_ends_with_the_job_on_a_slow_island(way, caplog):
@@ -344,6 +348,7 @@ def test_a_joiner_that_sets_another_rate_by_hand_is_refused():
     assert {0.01} <= {round(one, 4) for one in ended["a"]} <= {0.01, 0.0083}
 
 
+@pytest.mark.full
 def test_a_joiner_that_counts_from_0_steps_with_the_jobs_rate():
     steep = lambda peak, rate, step, outer: peak * 0.5 ** min(step, 11)  # noqa: E731
     ended = joining(lambda wait: by_hand(steep, wait=wait))

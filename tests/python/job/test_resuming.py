@@ -16,6 +16,7 @@ pytestmark = pytest.mark.processes
 SAMPLES = 1200
 
 
+@pytest.mark.full
 def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
     stages = [
         (method("DiLoCo"), 4),
@@ -66,6 +67,7 @@ def equal_steps(monkeypatch):
     monkeypatch.setattr("atoll.methods.auto.policy._slow_steps", lambda *_: {})
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("equal_steps")
 def test_auto_resumes_with_other_fragments_and_loses_no_step(tmp_path):
     plain = {"codec": "fp32", "outer_lr": 1, "outer_momentum": 0, "delay_steps": 2}
@@ -88,6 +90,7 @@ def test_autos_fragments_keep_the_first_steps_after_a_resume_without_own_parts(t
     torch.testing.assert_close(job.islands[0].method.named_outer_parameters(), moved)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("odd", "ab")
 @pytest.mark.parametrize("what", ["codec", "batch_size"])
 def test_islands_that_resume_with_different_values_do_not_train_together(tmp_path, what, odd):
@@ -123,6 +126,7 @@ def test_an_island_that_is_late_for_a_checkpoint_adds_its_optimizer(tmp_path):
     assert is_stored()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("keep", "text"),
     [(2, "it goes on with the moments of round 2"), (1, "its moments start fresh")],

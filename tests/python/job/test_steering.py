@@ -50,6 +50,7 @@ def until_paused(*islands):
     until(lambda: all(map(is_paused, islands)), "the pause")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
     def on_step(job, island, round_, step):
@@ -74,6 +75,7 @@ def test_a_pause_and_a_change_outlast_a_loss_and_a_join(name):
     assert joiner.course.log[0].round == paused_at + 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("sees_result", [True, False])
 @pytest.mark.parametrize("name", ["quorum", "streaming, quorum"])
 def test_an_island_that_is_late_for_the_last_exchange_pauses_too(name, sees_result):

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 
+import pytest
 import torch
 
 import atoll
@@ -37,6 +38,7 @@ print(*loaded())
 """
 
 
+@pytest.mark.full
 def test_only_a_released_argument_loads_legacy_code():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
     assert done.stdout == "\natoll.legacy.block_shares atoll.legacy.pairs\n", done.stderr

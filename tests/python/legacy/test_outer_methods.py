@@ -128,6 +128,7 @@ def churn(job, events):
     return between
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_matches_its_paper_and_no_loss_changes_a_bit(name, seed):
@@ -167,6 +168,7 @@ def test_messages_travel_during_the_steps_and_only_once(name):
     assert sent["early"] > 0 == sent["messages"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", ["int8", "delayed", "streaming", "sparse"])
 def test_an_island_joins_late_while_workers_die(name, seed):
@@ -212,6 +214,7 @@ def test_an_island_that_dies_as_a_whole_comes_back(saves, seed, tmp_path):
         assert torch.equal(final["a", shard].outer["shared"], final["b", shard].outer["shared"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", ["eager", "streaming"])
 def test_draining_and_restarting_preserve_an_exchange_in_flight(name, seed, tmp_path):
@@ -248,6 +251,7 @@ def test_an_island_with_nan_does_not_spread_it_and_is_healed():
     assert all(x.isfinite().all() for s in states(job).values() for x in s.vectors().values())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("spoiled", "steps", "message"), [("ab", 6, "no island has finite"), ("a", 3, "island ends")]
 )

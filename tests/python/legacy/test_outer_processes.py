@@ -169,6 +169,7 @@ FULL: dict[str, Deaths] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "deaths",
     [
@@ -194,6 +195,7 @@ def test_an_island_that_is_drained_leaves_as_a_whole_after_a_round(tmp_path):
             assert [(each["step"], each["rounds"]) for each in cluster.results(island)] == [end] * 2
 
 
+@pytest.mark.full
 def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path):
     both = {"founders": ("east",), "overlap": "delayed", "checkpoints": tmp_path, "steps": 10}
     in_step_8 = Death(what="input", nth=7 * 4 + 1)

@@ -140,6 +140,7 @@ def test_rounds_without_failures_match_the_reference():
     check(job.world)
 
 
+@pytest.mark.sampled("1")
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_losses_and_joins_at_any_moment(seed):
     """About half of the events fall into a round, and some hit both islands together."""
@@ -191,6 +192,7 @@ def awaited_workers(island: Simulation) -> list[str]:
     return sorted(missing & set(outer) - have) if have else []
 
 
+@pytest.mark.sampled("1")
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_loss_while_some_have_their_sums_and_some_do_not(seed):
     """Workers then wait for each other in both views: inside for recovery, outside for the sums.
@@ -215,6 +217,7 @@ def kill_an_awaited_worker(job: OuterJob, dead: list[str], turn: int) -> None:
         job.world.kill("east", dead[0])
 
 
+@pytest.mark.sampled("1")
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_islands_that_are_killed_entirely_resume_together(seed, tmp_path):
     """The islands die at random, one shortly after the other, and resume from a common round."""
@@ -270,6 +273,7 @@ def test_an_island_that_has_lost_its_checkpoints_copies_another(tmp_path):
         OuterJob(3, {"east": 2, "west": 2}, folder=tmp_path, tasks=other).world.run()
 
 
+@pytest.mark.full
 def test_an_island_that_lacks_the_newest_round_takes_the_others_back(tmp_path):
     """West writes nothing after step 3. East retains that round despite keep=1."""
     first = OuterJob(1, {"east": 2, "west": 2}, folder=tmp_path)
@@ -288,6 +292,7 @@ def test_a_late_island_without_a_running_one_times_out(monkeypatch):
         OuterJob(1, {"west": 2}, tasks={"west": outer_task("west", islands=("east",))}).world.run()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("what", ["sums", "backup sums"])
 def test_a_message_corrupted_once_between_islands_is_sent_again(what):
     job = OuterJob(4, {"east": 3, "west": 3})

@@ -41,6 +41,7 @@ def _case(name: str) -> Case:
     return next(case for case in QUICK if case.name == name)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
 def test_every_interleaving_keeps_the_invariants_and_terminates(case):
@@ -49,6 +50,7 @@ def test_every_interleaving_keeps_the_invariants_and_terminates(case):
     assert stats.paths > stats.ends > 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "mutation"), CAUGHT, ids=lambda value: value if isinstance(value, str) else ""

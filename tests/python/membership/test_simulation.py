@@ -61,6 +61,7 @@ FIRST_SEEDS = {
 """Each search starts at a seed known to catch the mutation. `pytest -rP` prints new ones."""
 
 
+@pytest.mark.sampled("0")
 @pytest.mark.simulation
 @pytest.mark.parametrize("first", [0, BLOCK, *map(full, range(2 * BLOCK, SEEDS, BLOCK))])
 def test_every_seed_keeps_the_invariants(first):
@@ -93,6 +94,7 @@ def test_a_seed_replays_exactly():
     assert len(traces[0]) > 100
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.simulation
 @pytest.mark.parametrize("mutation", ALL + SHARDS, ids=lambda mutation: mutation.__name__)
 def test_the_simulation_catches_a_mutation(mutation, monkeypatch):

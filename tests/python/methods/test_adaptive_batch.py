@@ -24,6 +24,7 @@ def size_of(island: Island) -> int:
     return island.method.ledger.plan.size
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "options",

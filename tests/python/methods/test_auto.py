@@ -236,6 +236,7 @@ def test_a_job_keeps_its_fragments_for_a_resume_and_a_joiner(monkeypatch, tmp_pa
     assert [(len(one.fragments), one.strips) for one in layouts] == [(6, {}), (3, {}), (3, {})]
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_an_assumed_line_repeats_to_the_bit_and_its_strips_export_whole(tmp_path):
     def run(folder):
@@ -436,6 +437,7 @@ def test_a_gain_leaves_a_decay_alone_that_is_part_of_the_gradient():
     torch.testing.assert_close(outer.named_outer_parameters(), dict(plain.named_parameters()))
 
 
+@pytest.mark.sampled("options0", "options2")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "options",
@@ -471,6 +473,7 @@ def test_a_quorum_gives_late_islands_a_third_of_a_round(options, steps):
     assert island.late_s(own_step_s=1.0) == pytest.approx(100 + steps)
 
 
+@pytest.mark.sampled("1")
 @pytest.mark.processes
 @pytest.mark.parametrize("fragments", [1, 6])
 def test_a_record_repeats_a_run_to_the_bit(tmp_path, fragments):
@@ -485,6 +488,7 @@ def test_a_record_repeats_a_run_to_the_bit(tmp_path, fragments):
     assert not torch.equal(first, run("other"))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.processes
 @pytest.mark.parametrize("fragments", [1, full(2), 4])
 @pytest.mark.parametrize("longest", [5, 13])

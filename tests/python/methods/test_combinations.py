@@ -105,6 +105,7 @@ def _strict(monkeypatch):
     monkeypatch.setattr(remote, "REMOTES", {})
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_an_allowed_combination_survives_a_kill_and_a_join(seed, tmp_path):
     rng, name, why_not = random.Random(seed), METHODS[seed % len(METHODS)], True
@@ -114,6 +115,7 @@ def test_an_allowed_combination_survives_a_kill_and_a_join(seed, tmp_path):
     assert_survived(train(name, drawn, rng, tmp_path), tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("data", [{}, {"stream": True}, {"private": True}])
 @pytest.mark.processes
 def test_autos_fragments_survive_a_kill_and_a_join(data, tmp_path):

@@ -46,6 +46,7 @@ def noting(phis):
     return on_step
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("codec", "error"), [("fp32", 1e-5), ("fp16", 4e-3), ("int8", 5e-2)])
 def test_islands_take_the_papers_steps_and_end_with_their_mean(codec, error):
     phis, rates = {}, {"alpha": 0.5, "beta": 0.7, "gamma": 0.6}
@@ -63,6 +64,7 @@ def test_islands_take_the_papers_steps_and_end_with_their_mean(codec, error):
     assert job.islands[0].method.round == 4
 
 
+@pytest.mark.full
 def test_updates_far_below_the_codecs_step_add_up():
     exact, coarse = (
         final_model(run_job(method("NoLoCo", codec=codec), rounds=8, founders=4, samples=96))
@@ -91,6 +93,7 @@ def test_a_round_sends_one_byte_a_parameter():
     assert island.method.bytes_per_round(4) == pytest.approx(numel * 260 / 256, abs=8)
 
 
+@pytest.mark.sampled("blocking-True", "delayed-False")
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.parametrize("name", FORMS)
 def test_each_sample_is_used_once_through_a_death_and_a_join(name, is_stream, tmp_path):
@@ -189,6 +192,7 @@ def test_an_island_joins_between_the_last_rounds_two_ops(monkeypatch):
     assert torch.equal(final_model(job), expected)
 
 
+@pytest.mark.full
 def test_training_goes_on_beside_a_stuck_step():
     def on_step(job, island, round_, step):
         if island.name == "b" and round_ > 2 and not stuck:

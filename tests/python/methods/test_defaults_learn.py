@@ -61,10 +61,12 @@ def loss_of(make):
     return job.islands[0].model(INPUTS).item()
 
 
+@pytest.mark.sampled("auto", "DiLoCo")
 @pytest.mark.parametrize("name", METHODS)
 def test_the_loss_falls(name):
     assert loss_of(METHODS[name]) < 0.3
 
 
+@pytest.mark.full
 def test_a_rate_beyond_the_bound_fails_this_test():
     assert loss_of(method("DiLoCo", overlap="delayed", outer_lr=0.7)) > 1

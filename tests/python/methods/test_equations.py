@@ -125,6 +125,7 @@ def test_eager():
     assert np.abs(thetas[0] - thetas[1]).max() > 1e-4  # they do differ
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("delay_steps", "mixing"), [(0, 0.0), (1, 0.5), (3, 0.25)])
 def test_streaming(delay_steps, mixing):
     """Algorithm 2, step by step."""

@@ -31,6 +31,7 @@ def mean_h(islands: list[Island]) -> torch.Tensor:
     ).mean(0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
 @pytest.mark.parametrize("codec", ["int8", "two_bit"])
@@ -45,6 +46,7 @@ def test_all_know_the_mean_of_h(kind, codec):
     torch.testing.assert_close(shared.double(), mean_h(islands), rtol=1e-4, atol=1e-8)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_econtrol_with_eta_zero_is_ef21_to_the_bit():
     first = train(codec="two_bit", error_feedback="ef21")
@@ -61,6 +63,7 @@ def test_without_loss_it_is_diloco():
         torch.testing.assert_close(outer(train(codec="fp32", error_feedback=kind)[0]), plain)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [False, "ef", "econtrol"])
 def test_each_layer_gets_its_own_codec(kind):
@@ -91,6 +94,7 @@ def test_the_layer_with_large_values_gets_more_bits():
     assert bits["embedding.weight"] > bits["blocks.0.weight"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ef21", "econtrol"])
 def test_a_change_of_members_resets_h(kind):

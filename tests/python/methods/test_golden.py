@@ -193,6 +193,7 @@ def test_results_match_the_golden_digests(name):
     assert run(name) == json.loads(TABLE.read_text())[name]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.in_memory
 @pytest.mark.parametrize("name", ["ef", "noloco, bf16, three", "auto 0.3, rows, two"])
 def test_the_simulated_engine_gives_the_cores_bits(name):

@@ -29,6 +29,7 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_sent_bytes_match_the_formulas(name):
     """Headers and heartbeats may add 2 %, so SparseLoCo, which sends little, gets a larger

@@ -161,6 +161,7 @@ def test_project_must_be_a_function():
         Script().constraints.use(torch.ones(3))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "options", "edit", "is_given"),

@@ -154,6 +154,7 @@ def warm_up(step):
     return min((step + 1) / 4, 1 - step / 40)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "make",
     [
@@ -244,6 +245,7 @@ def test_large_buffers_travel_in_turn_and_huge_or_resized_ones_are_reported(capl
         SharedBuffers(module_with(x=[0.0])).load_json(shared[0].to_json())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "options"),

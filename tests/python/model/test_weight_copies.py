@@ -59,6 +59,7 @@ def train(model, make, rounds, *, method="blocking", loss=slope, lr=1e-3, url=No
 # --- masters -------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("make", MASTERS)
 def test_a_model_with_masters_ends_where_one_in_fp32_does(make, method, caplog):
@@ -108,6 +109,7 @@ def test_a_hidden_copy_ends_the_training(method, dtype):
         train(net(dtype), HiddenMasters, 12, method=method, loss=fit, lr=0.1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("sync_every", [1, 2, 8])
 @pytest.mark.parametrize(("dtype", "lr"), [(torch.float32, 0.1), (torch.bfloat16, 1e-4)])
 def test_plain_training_raises_no_alarm(sync_every, dtype, lr, caplog):
@@ -159,6 +161,7 @@ def low_bit():
         yield optim
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["AdamW8bit", "AdamW4bit", "AdamWFp8"])
 def test_low_bit_moments_resume_with_the_same_bits(name, low_bit, tmp_path):
     def run(rounds, url):

@@ -24,6 +24,7 @@ def predicted(
     return goodput(rounds, np.array(steps), faults, every=every, wait_s=wait_s)
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     rounds=st.sampled_from(ROUNDS),

@@ -17,6 +17,7 @@ def check(outcome: Outcome, folder: Path) -> None:
     assert sum(outcome.kills.values()) == 5
 
 
+@pytest.mark.full
 def test_a_job_survives_restarts_of_a_coordinator_with_sqlite(tmp_path):
     outcome = run(Options(kills=5, seed=3), tmp_path)
     check(outcome, tmp_path)

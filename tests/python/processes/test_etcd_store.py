@@ -127,6 +127,7 @@ async def test_a_standby_takes_over_when_the_leader_resigns(etcd):
             await one.save(attempt(4))
 
 
+@pytest.mark.full
 @async_test
 async def test_a_frozen_leaders_lease_expires(etcd):
     async with stores(etcd, "runs-out") as new_store:
@@ -228,6 +229,7 @@ async def test_an_externally_changed_state_is_not_overwritten(etcd):
             await other.lead("other:1")
 
 
+@pytest.mark.full
 @async_test
 async def test_the_store_recovers_from_an_etcd_outage(start_etcd):
     etcd = start_etcd()
@@ -284,6 +286,7 @@ async def test_a_large_state_is_compressed_or_refused_with_advice(etcd):
         assert await one.lead("one:1") == bulky(1 << 20)
 
 
+@pytest.mark.full
 @async_test
 async def test_a_full_etcd_is_compacted_unless_others_have_keys_there(start_etcd):
     limits = (f"--quota-backend-bytes={24 << 20}", f"--max-request-bytes={8 << 20}")
@@ -360,6 +363,7 @@ def openssl(*arguments: str | Path) -> None:
     subprocess.run(["openssl", *map(str, arguments)], check=True, capture_output=True)
 
 
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command is not installed")
 @async_test
 async def test_over_tls_with_certificates_from_both_sides(start_etcd, tmp_path):

@@ -143,6 +143,7 @@ def test_a_standby_leads_when_the_leader_is_killed_and_islands_follow(job):
     job.until(lambda: joiner.last[0] > 0, "a joiner under the new leader")
 
 
+@pytest.mark.full
 def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job):
     cluster = job.cluster
     old = cluster.wait_leader()
@@ -171,6 +172,7 @@ def test_a_leader_that_was_stopped_past_its_lease_is_fenced(job):
     assert not job.lost(), "islands were given up while they were on the stopped leader"
 
 
+@pytest.mark.full
 def test_training_continues_without_etcd_and_joiners_wait(job):
     cluster = job.cluster
     cluster.wait_leader()
@@ -199,6 +201,7 @@ def test_training_continues_without_etcd_and_joiners_wait(job):
     assert not job.lost()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["killed", "stopped"])
 def test_losing_one_of_three_etcd_members_loses_no_island(tmp_path, how):
     job = FailoverJob(tmp_path, etcds=3)

@@ -13,6 +13,7 @@ from scale_grpc import measure
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.full
 def test_forty_peers_form_a_job_that_others_join_and_leave():
     result = asyncio.run(measure(40, repeats=2, idle_s=1.0, calm_s=0.2))
     assert result.formed_s > 0

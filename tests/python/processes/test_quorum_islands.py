@@ -21,6 +21,7 @@ SILENCE_S = 3.0
 """Time until a frozen island is expelled. A round is longer, so no island runs out of samples."""
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("method", os.getenv("QUORUM_METHODS", "StreamingDiLoCo").split())

@@ -6,6 +6,7 @@ import pytest
 from soak import run
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_ops_stay_correct_under_churn(tmp_path):

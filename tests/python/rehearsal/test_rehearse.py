@@ -91,6 +91,7 @@ def assert_fails(user, faults, causes, *options):
     return checks
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_sound_script_passes_every_check(user, tmp_path):
     code, checks = user.rehearse("none")
@@ -124,6 +125,7 @@ def test_faults_that_show_alone_are_all_named(user):
     assert_fails(user, "rate,outside,leak", causes)
 
 
+@pytest.mark.full
 def test_a_crash_at_import_passes_nothing_and_tells_no_secret(user, tmp_path):
     bug = tmp_path / "bug.md"
     checks = assert_fails(user, "import", {"alone": "ImportError: no data"}, "--report", bug)
@@ -134,10 +136,12 @@ def test_a_crash_at_import_passes_nothing_and_tells_no_secret(user, tmp_path):
         assert secret not in bug.read_text() + user.output
 
 
+@pytest.mark.full
 def test_a_file_named_by_an_absolute_path_is_not_overwritten(user):
     assert_fails(user, "overwrite", {"alone": "does not overwrite or delete your files"})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_signal_leaves_nothing_behind(user, number):
     (result := user.home / "result").unlink()

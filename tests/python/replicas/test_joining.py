@@ -40,6 +40,7 @@ class Steps:
             assert self._changed.wait_for(lambda: step in self.digests.get(name, {}), PATIENCE_S)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
 def test_training_continues_while_a_joiner_fetches(batch, monkeypatch):

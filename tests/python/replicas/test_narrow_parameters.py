@@ -55,6 +55,7 @@ def train(session: Any, batch: str) -> dict[int, str]:
     return digests
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
 def test_replicas_hold_the_same_bits(batch):
     a, b = run_replicas(lambda session: train(session, batch))

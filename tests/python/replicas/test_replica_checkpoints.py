@@ -195,6 +195,7 @@ def test_the_next_oldest_writes_when_the_writer_leaves(tmp_path):
     assert writers[4 * CHECKPOINT_EVERY] == island_of[1]
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(150)
 def test_the_job_resumes_after_all_replicas_are_killed(tmp_path, monkeypatch):

@@ -45,6 +45,7 @@ def test_every_replica_has_a_batch_and_every_sample_comes_once(samples, size, dr
     assert ledgers.union(*used, unused) == ((0, (ledger.epoch + 1) * samples),)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_fixed_batch_gives_the_same_bits_with_any_replicas_and_after_a_restart(tmp_path):
     def work(session, stop=None):
@@ -184,6 +185,7 @@ def test_workers_load_ahead_across_steps(monkeypatch):
     assert len(starts) <= 6  # at the beginning of a pass, and for its last two steps
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(("other", "cause"), [(DATA[:50], "samples = 50"), (-DATA, "other values")])
 def test_a_replica_with_other_data_is_refused_before_it_trains(other, cause):

@@ -30,6 +30,7 @@ STEPS = 6
 PARAMETERS = 6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
 @pytest.mark.parametrize("parameter_index", [0, 3, PARAMETERS - 1])
 def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_index, monkeypatch):
@@ -130,6 +131,7 @@ def test_a_non_finite_gradient_is_skipped():
         assert state_digest(model, optimizer.inner) == before
 
 
+@pytest.mark.full
 def test_a_job_that_only_skips_steps_fails_even_if_it_restarts(tmp_path):
     def train(factors):
         with atoll.join(checkpoint_settings(tmp_path) | {"checkpoint_every": 1000}) as session:

@@ -25,6 +25,7 @@ def expel_at(job, session, step, steps):
     time.sleep(0.1 if session.size == 1 else 0.0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("batch", ["constant", "fixed"])
 @pytest.mark.parametrize("islands", ["ab", "b"])
 def test_it_has_the_bits_of_the_job(islands, batch):
@@ -69,6 +70,7 @@ def test_each_sample_is_used_once_and_a_schedule_of_the_loop_follows_the_job(tmp
     assert journal.audit(journal.read(tmp_path), samples=200, passes=1).problems == ()
 
 
+@pytest.mark.full
 def test_the_processes_of_a_sharded_replica_come_back_together(tmp_path):
     script = Path(__file__).with_name("sharded_replica.py")
     launched.run_islands(tmp_path, script, str(tmp_path), "outage")

@@ -47,6 +47,7 @@ def reference_run(folder: Path, count: int) -> dict[int, str]:
     return {line["step"]: line["digest"] for line in steps(folder, "alone")}
 
 
+@pytest.mark.sampled("scaled-cpu")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("batch", [full("constant"), "scaled", "fixed"])
 def test_a_replica_killed_in_mid_step_is_replaced_during_training(

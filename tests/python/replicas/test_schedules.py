@@ -106,6 +106,7 @@ def test_a_resumed_job_names_a_schedule_that_it_was_not_given(name, outcome, tmp
     assert (rate == pytest.approx(wanted)) == (name == "cosine")
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_joiner_whose_loop_steps_a_schedule_with_a_warm_up_gets_the_same_bits():
     stop = threading.Event()
@@ -142,6 +143,7 @@ def test_a_scheduler_that_the_loop_steps_too_is_refused(name):
         step_by_hand(STANDALONE, SCHEDULERS[name], 2, is_passed=True)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_restarted_job_takes_its_scripts_new_schedule(tmp_path, caplog):
     settings = checkpoint_settings(tmp_path / "run")

@@ -70,6 +70,7 @@ def steps(folder: Path, island: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in first]
 
 
+@pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("clips", [full(""), "clips"])

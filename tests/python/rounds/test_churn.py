@@ -43,6 +43,7 @@ def methods_but(*names: str) -> list:
     return [full(name) if name in names else name for name in METHODS]
 
 
+@pytest.mark.sampled("diloco int8", "diloco delayed")
 @pytest.mark.parametrize("name", methods_but("diloco", "local sgd", "sparse", "streaming"))
 def test_an_island_joins_at_every_step(name):
     """One island joins per round, each time one step later."""
@@ -61,6 +62,7 @@ def test_an_island_joins_at_every_step(name):
         assert joiner.has_contributed(), joiner
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "name", methods_but("diloco int8", "sparse, 2 steps later", "streaming sequential, at once")
 )
@@ -77,6 +79,7 @@ def test_an_island_dies_at_every_step(name):
     assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 5))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("make", "first_steps"),
     [(streaming(), STEPS), (METHODS["diloco delayed"], STEPS), (method("Auto", delay_steps=2), 4)],
@@ -128,6 +131,7 @@ def test_divergent_methods_survive_churn(name):
     assert all(digest == "" for digest in job.islands[0].rounds.values())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ["diloco econtrol", "streaming", "sparse", "noloco"])
 @pytest.mark.processes
 def test_the_default_device_does_not_affect_results(name):

@@ -65,6 +65,7 @@ def train(name, drawn, on_step, folder, founders=2):
     )
 
 
+@pytest.mark.sampled("1-data1")
 @pytest.mark.parametrize("data", [{}, {"stream": True}, {"private": True}])
 @pytest.mark.parametrize("founders", [1, 2])
 def test_autos_fragments_come_back_also_as_the_only_copy(founders, data, tmp_path):

@@ -23,6 +23,7 @@ with atoll.join({"metrics_port": -1}) as session:
 """
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_script_may_exit_during_a_pass():
     done = subprocess.run(

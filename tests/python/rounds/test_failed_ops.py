@@ -11,6 +11,7 @@ from atoll.errors import DeadlineExceeded
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.sampled("diloco")
 @pytest.mark.parametrize("name", ["diloco", "diloco delayed", "sparse", "streaming"])
 def test_all_islands_discard_an_exchange_that_times_out(name):
     """One island stalls until the others' exchange has timed out."""

@@ -49,6 +49,7 @@ class FinishedJob:
         )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("islands", "what", "contributors", "differs"),
     [

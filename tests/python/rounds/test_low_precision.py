@@ -93,6 +93,7 @@ def trained(form: Form, name: str, dtype: torch.dtype) -> list[dict[str, torch.T
     return islands.each(train)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", [name if name in ONE_EACH else full(name) for name in METHODS])
 def test_changes_below_the_resolution_add_up(name, form, monkeypatch):
     """The inner steps are exact in both dtypes, and the outer steps are hundredths of an ULP. The

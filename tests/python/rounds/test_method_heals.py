@@ -34,6 +34,7 @@ def check_healed(job: Job, rounds: int) -> None:
     assert sorted(job.islands[0].rounds) == list(range(1, rounds + 1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["diloco", "sparse", "streaming", "streaming fp4, 4 steps later"])
 def test_corrupt_state_is_healed(name):
     job = run_job(METHODS[name], rounds=7, founders=3, on_step=corrupt_b)

@@ -64,6 +64,7 @@ def model() -> torch.nn.Module:
     return Model().to("cuda" if CUDA else "cpu")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_state_stays_equal_through_a_death_and_a_join(name):
     on_step = churn_at(death=(3, 4), joins=[(4, 3)])
@@ -104,6 +105,7 @@ def test_the_host_is_chosen_without_room_or_kernels(
     assert warning in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["diloco two_bit, residual", "sparse"])
 def test_a_checkpoint_resumes_identically_on_either_device(name, tmp_path):
     finals = []

@@ -68,6 +68,7 @@ def is_sound(island):
     )
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", EXACT)
 def test_an_outlier_gives_the_same_bits_as_a_delta_that_was_never_sent(name):
     wrong, withheld = (run(EXACT[name], spoil(by)) for by in (1.0, math.nan))
@@ -77,6 +78,7 @@ def test_an_outlier_gives_the_same_bits_as_a_delta_that_was_never_sent(name):
     assert [r for r, did in wrong.islands[1].contributed if not did] == [5]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("by", [0.5, 1e30])
 @pytest.mark.parametrize("name", OTHERS)
 def test_an_outlier_spoils_no_island(name, by):
@@ -93,11 +95,13 @@ def test_without_the_rule_the_same_fault_spoils_all():
     assert not any(map(is_sound, job.islands))
 
 
+@pytest.mark.full
 def test_only_an_outlier_costs_another_op():
     ops = [run(EXACT["diloco"], spoil(by, at=[1])).islands[0].method.op_number for by in (0, 9)]
     assert ops == [9, 10]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["diloco", "streaming"])
 @pytest.mark.processes
 def test_an_island_joins_between_the_two_attempts(name):
@@ -191,6 +195,7 @@ def test_an_outlier_is_left_out_on_an_accelerator(kind, options, device):
     assert 0 < job.islands[0].session._reporter.now.agreement < 1.001
 
 
+@pytest.mark.sampled("SGD")
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
 def test_an_island_with_a_rare_gradient_stays(kind):
     def script(session):

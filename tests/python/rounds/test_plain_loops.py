@@ -36,6 +36,7 @@ def take_step(model, outer):
     outer.step()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.processes
 @pytest.mark.parametrize("breaks", [False, True])
 @pytest.mark.parametrize(
@@ -80,6 +81,7 @@ def test_closing_names_the_steps_that_the_stored_model_lacks(finishes, caplog):
     assert ["last 5 steps" in text for text in warnings] == [True] * (not finishes)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.processes
 @pytest.mark.parametrize("options", [{}, {"delay_steps": 2, "fragments": 4}], ids=str)
 @pytest.mark.parametrize(
@@ -195,6 +197,7 @@ def test_an_optimizer_that_the_job_was_not_given_is_named(is_kept, caplog):
     assert caplog.text.count("Muon") == (not is_kept)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", [math.nan, 1e4])
 def test_a_fault_clears_the_moments_of_a_kept_optimizer(fault):
     with atoll.join(ALONE) as session:

@@ -44,6 +44,7 @@ def pace(*speeds: float) -> Callable[[Job, Island, int, int], None]:
     return on_step
 
 
+@pytest.mark.sampled("MuLoCo")
 @every_method
 def test_a_slow_island_blocks_no_other_and_its_work_counts(kind, tmp_path):
     settings = {"log_dir": tmp_path}
@@ -67,6 +68,7 @@ def test_an_island_that_is_often_late_warns_once(caplog):
     assert caplog.text.count("this island was late for 4 of the last") == 1
 
 
+@pytest.mark.sampled("MuLoCo")
 @every_method
 def test_islands_join_and_die_while_others_train(kind, tmp_path):
     """An island joins after every 17 steps of the first, and dies after 40 steps."""
@@ -87,6 +89,7 @@ def test_islands_join_and_die_while_others_train(kind, tmp_path):
     assert audit(read(tmp_path), samples=1 << 16, passes=0).problems == ()
 
 
+@pytest.mark.sampled("MuLoCo")
 @every_method
 def test_a_run_is_replayed_to_the_bit(kind, tmp_path, caplog):
     """Even at different speeds, the same islands contribute to the same exchanges."""

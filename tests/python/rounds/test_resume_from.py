@@ -35,6 +35,7 @@ def position_of(outer):
     return json.loads(json.dumps(outer.rounds.shared.position()))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_settings", [True, False])
 @pytest.mark.parametrize(("before", "after"), [(WHOLE, CUT), (CUT, WHOLE)])
 def test_a_position_counts_the_steps_of_other_fragments(before, after, has_settings):
@@ -45,6 +46,7 @@ def test_a_position_counts_the_steps_of_other_fragments(before, after, has_setti
     assert (outer.progress.steps, taken) == (80, 40)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_vectors", [True, False])
 @pytest.mark.parametrize("after", [DILOCO, DELAYED])
 def test_the_choices_of_auto_do_not_overrule_another_method(after, has_vectors, caplog):
@@ -62,6 +64,7 @@ def test_the_choices_of_auto_do_not_overrule_another_method(after, has_vectors, 
     assert "method=Auto" in caplog.text
 
 
+@pytest.mark.full
 def test_vectors_of_other_fragments_are_refused_by_name():
     with pytest.raises(MisuseError, match="has 4 fragments, and this script's method has 1"):
         train(WHOLE, 80, resume_from=train(CUT, 40)[0].state_dict())

@@ -74,6 +74,7 @@ def tensors_of(island):
     return [*state, *island.model.parameters(), *island.method.rounds.own_tensors().values()]
 
 
+@pytest.mark.sampled("paged-blocking")
 @pytest.mark.parametrize(
     ("options", "founders"),
     [({"codec": "int8"}, 2), ({**FEEDBACK, "delay_steps": 1}, 2), (FEEDBACK, 1)],
@@ -86,16 +87,19 @@ def test_several_slabs(options, founders, is_resident):
     assert rounds.screen.agreement > 0.5
 
 
+@pytest.mark.sampled("0")
 @pytest.mark.parametrize("delay_steps", [0, 2])
 def test_several_of_autos_fragments_in_flight(delay_steps):
     options = {"fragments": 6, "delay_steps": delay_steps, "codec": "two_bit", "inner_gain": 1}
     both_ways("Auto", options, model=mixed_model)
 
 
+@pytest.mark.full
 def test_rounding_errors_of_a_mix_enter_the_next_delta():
     both_ways("StreamingDiLoCo", {"fragments": 1}, model=mixed_model)
 
 
+@pytest.mark.sampled("outlier")
 @pytest.mark.parametrize("by", [math.nan, 1e6], ids=["refused", "outlier"])
 def test_a_contribution_that_is_left_out_leaves_the_residual_alone(by):
     def spoil(job, island, round_, step):
@@ -169,11 +173,13 @@ def moved_by_auto(draw, rounds, **options):
     return theta, exact
 
 
+@pytest.mark.sampled("paged")
 def test_auto_keeps_what_both_roundings_drop(is_resident):
     theta, exact = moved_by_auto(lambda x: x**3, range(4))  # Two bits clip heavy tails.
     assert (theta - exact).abs().max() > 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("lead", "arrived"), [(1, 0.82), (1.25, 1.02)])
 def test_with_a_lead_all_of_a_delta_arrives_in_its_round(tmp_path, lead, arrived):
     plan = {"sync_every": 3, "delay_steps": 0, "codec": "two_bit", "lead": lead, "rules": 2}

@@ -35,6 +35,7 @@ def join(folder: Path, method: str, fault="none", *, islands=3, round_bytes=2.0,
     )
 
 
+@pytest.mark.sampled("two_bit-holder-4-2-9.2")
 @pytest.mark.parametrize(
     ("method", "fault", "islands", "vectors", "most"),
     [
@@ -57,6 +58,7 @@ def test_every_chunk_travels_once(tmp_path, method, fault, islands, vectors, mos
     assert joined.received < most
 
 
+@pytest.mark.full
 def test_a_transfer_may_take_twenty_rounds(tmp_path):
     joined = join(tmp_path, "sparse", round_bytes=0.25, rounds=32)
     assert joined.rounds >= 20
@@ -64,6 +66,7 @@ def test_a_transfer_may_take_twenty_rounds(tmp_path):
     assert joined.received < 4 + 0.06 * joined.rounds
 
 
+@pytest.mark.sampled("two_bit-checkpoint-3")
 @pytest.mark.parametrize(
     ("method", "fault", "islands"),
     [("two_bit", "checkpoint", 3), full("auto", "crash", 3), ("auto", "crash", 2)],
@@ -74,9 +77,11 @@ def test_only_the_missed_exchanges_travel(tmp_path, method, fault, islands):
     assert 0.5 < joined.received < 0.6
 
 
+@pytest.mark.full
 def test_the_members_wait_for_a_joiner_that_cannot_catch_up(tmp_path):
     assert "changes faster than it arrives" in join(tmp_path, "fp32", round_bytes=1, rounds=24).log
 
 
+@pytest.mark.full
 def test_a_state_that_cannot_be_replayed_is_not_fetched_twice(tmp_path):
     assert 12 <= join(tmp_path, "eager").received < 19

@@ -20,6 +20,7 @@ def check(ended, log_dir):
     torch.testing.assert_close(ended[0][0], counting_island.expected(log_dir))
 
 
+@pytest.mark.sampled("{'delay_steps': 3}-True")
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize(
     "options", [{"quorum": 1}, full({"quorum": 2}), {"delay_steps": 3}], ids=str

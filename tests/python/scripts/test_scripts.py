@@ -75,6 +75,7 @@ def samples_of(*notes):
     return Counter(number for one in notes for batch in one["samples"] for number in batch)
 
 
+@pytest.mark.sampled("gan", "unnamed_norm", "no_outer_step")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.full] * (name in FULL)) for name in SCRIPTS]

@@ -109,6 +109,7 @@ session.close()
 """
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize("method", ["all-reduce", "pairs"])
 def test_transfers_may_take_longer_than_their_timeouts(method, tmp_path):

@@ -141,6 +141,7 @@ print(sum(int(next(batches)) for _ in range(50)), flush=True)
 """
 
 
+@pytest.mark.full
 def test_loader_workers_outlive_a_signal_to_all_processes_but_not_their_parent(start):
     process = start(LOADS)
     os.killpg(process.pid, signal.SIGTERM)

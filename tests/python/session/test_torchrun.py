@@ -51,6 +51,7 @@ def test_a_program_may_lay_out_its_islands_itself():
     assert as_island(SETTINGS, {}, SECOND_NODE | {"ATOLL_SHARDS": "1"}) is SETTINGS
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_it_trains_with_an_island_of_atoll_run(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -31,6 +31,7 @@ def ended(job):
     return job.log()
 
 
+@pytest.mark.full
 def test_each_training_survives_a_kill_a_join_and_a_resume(tmp_path, monkeypatch):
     script = (SCRIPT, tmp_path, "new", "island-1", "island-2", "island-3")
     with launched.Job(tmp_path / "a", "--standalone", "--islands=2", *script, cwd=tmp_path) as job:

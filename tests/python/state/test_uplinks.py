@@ -13,6 +13,7 @@ def test_three_holders_give_about_a_third_each():
     assert max(shares) <= 47
 
 
+@pytest.mark.full
 def test_the_state_is_compressed_on_a_slow_link():
     assert fetch(holders=1, mib=6, dtype="bfloat16", compress="never").received_bytes > 6 << 20
     mib = 18  # The first frames leave uncompressed, while the holder measures its line.

@@ -14,6 +14,7 @@ HERE = Path(__file__).parent
 SAMPLES = 12_000
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_the_others_get_its_samples(tmp_path, monkeypatch):

@@ -23,6 +23,7 @@ def bucket():
         yield "s3://corpus"
 
 
+@pytest.mark.sampled(".parquet")
 @pytest.mark.parametrize("suffix", [".bin", ".npy", ".parquet"])
 def test_s3_files_read_like_local_ones(bucket, tmp_path, suffix):
     import s3fs

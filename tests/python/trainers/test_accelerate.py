@@ -13,12 +13,14 @@ SCRIPT = EXAMPLES / "train_accelerate.py"
 pytestmark = needs("accelerate")
 
 
+@pytest.mark.full
 def test_two_islands_end_with_equal_parameters(start):
     job = start(SCRIPT, "--rounds", "10", "--sync-every", "4")
     losses = job.check_equal_ends(rounds=10)
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.full
 def test_one_island_is_killed_and_the_other_trains_to_the_end(start):
     """Every sample is used once a pass."""
     job = start(SCRIPT, "--rounds", "100", options="--max-restarts 0")
@@ -51,6 +53,7 @@ def test_a_stop_among_the_epochs_that_the_job_has_done_is_refused(tmp_path):
     assert train(6, stops_after=4) == 16
 
 
+@pytest.mark.full
 def test_a_kept_schedule_that_the_script_steps_resumes_where_it_was(tmp_path):
     from accelerate import Accelerator
 

@@ -64,6 +64,7 @@ class Outcome:
         assert 0 < min(rates.values()) == rates[max(rates)] < 0.15
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("library", [full("huggingface"), "trl", "lightning", full("accelerate")])
 def test_two_islands_take_half_the_steps_of_an_epoch(tmp_path, library):
     outcome = Outcome(tmp_path, library, rows=[190], options={"sync_every": 10}, bf16=True)
@@ -90,6 +91,7 @@ def test_each_sample_is_used_once_through_a_kill(tmp_path, library, processes, p
     outcome.check_schedule()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("library", "processes"), [("huggingface", 2), ("lightning", 1), full("accelerate", 1)]
 )
@@ -102,6 +104,7 @@ def test_a_trainer_comes_back_in_place(tmp_path, library, processes):
     outcome.check_schedule()
 
 
+@pytest.mark.sampled("torchtitan-2")
 @pytest.mark.parametrize(
     ("library", "processes"), [("huggingface", 1), full("lightning", 2), ("torchtitan", 2)]
 )
@@ -116,6 +119,7 @@ def test_islands_divide_a_stream_through_a_kill(tmp_path, library, processes):
     outcome.check_schedule()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("library", "processes"), [("huggingface", 1), full("lightning", 2)])
 def test_the_default_method_survives_a_kill_between_evaluations(tmp_path, library, processes):
     often = {"eval_strategy": "steps", "eval_steps": 7, "metric_for_best_model": "loss"}
@@ -128,6 +132,7 @@ def test_the_default_method_survives_a_kill_between_evaluations(tmp_path, librar
     assert min(one["rate"] for one in outcome.counted) < 0.1
 
 
+@pytest.mark.full
 def test_the_default_method_reads_private_streams_to_their_ends(tmp_path):
     plan = {"rows": [96, 40], "stream": True, "epochs": 2, "options": {"private": True}}
     outcome = Outcome(tmp_path, "lightning", dies_at=[0, 6], **plan)
@@ -136,6 +141,7 @@ def test_the_default_method_reads_private_streams_to_their_ends(tmp_path):
     assert "none lost in the complete passes (2)" in launched.atoll("audit", tmp_path).stdout
 
 
+@pytest.mark.full
 def test_a_smaller_island_with_its_own_data_joins(tmp_path):
     plan = json.dumps({"library": "huggingface", "rows": [160, 40], "returns_at": 3})
     flags = "--islands=1 --nproc-per-node=2"
@@ -150,6 +156,7 @@ def test_a_smaller_island_with_its_own_data_joins(tmp_path):
     assert audit(read(tmp_path), samples=200, passes=1).problems == ()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("library", "private"), [("huggingface", True), ("lightning", None)])
 def test_sites_use_all_of_their_own_data(tmp_path, library, private):
     """Without `private` it is a script that splits its data by island."""
@@ -162,6 +169,7 @@ def test_sites_use_all_of_their_own_data(tmp_path, library, private):
     assert first == second
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "library", [full("huggingface"), full("lightning"), "accelerate", full("torchtitan")]
 )
@@ -182,6 +190,7 @@ def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
     outcome.check_schedule()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("library", "timing"),
     [("huggingface", {"delay_steps": 2}), ("lightning", {}), ("accelerate", {"quorum": 1})],
@@ -191,6 +200,7 @@ def test_one_islands_early_stop_ends_the_job(tmp_path, library, timing):
     assert 6 <= outcome.step < (10_000 if "quorum" in timing else 13)
 
 
+@pytest.mark.full
 def test_an_island_that_gets_sigterm_leaves_after_its_round(tmp_path):
     plan = {"dies_at": [0, 6], "signal": signal.SIGTERM, "options": BLOCKING}
     outcome = Outcome(tmp_path, "lightning", flags="--max-restarts=0", **plan)
@@ -199,6 +209,7 @@ def test_an_island_that_gets_sigterm_leaves_after_its_round(tmp_path):
     outcome.check_passes(200)
 
 
+@pytest.mark.full
 def test_an_island_that_missed_the_best_model_ends_with_it(tmp_path):
     """The largest loss counts as best, so the best model is the first."""
     best = {"load_best_model_at_end": True, "greater_is_better": True}
@@ -208,6 +219,7 @@ def test_an_island_that_missed_the_best_model_ends_with_it(tmp_path):
     assert len({max(end["losses"]) for end in outcome.ends}) == 2
 
 
+@pytest.mark.full
 def test_noloco_with_a_codec_uses_each_sample_once_through_a_kill(tmp_path):
     options = {"method": "NoLoCo", "codec": "int8", **BLOCKING}
     outcome = Outcome(tmp_path, "lightning", rows=[190], **KILL | {"options": options})
@@ -215,6 +227,7 @@ def test_noloco_with_a_codec_uses_each_sample_once_through_a_kill(tmp_path):
     outcome.check_passes(190)
 
 
+@pytest.mark.full
 def test_a_method_without_a_ledger_trains_on_the_trainers_loader(tmp_path):
     outcome = Outcome(tmp_path, "lightning", steps=10, options={"method": "NoLoCo", **BLOCKING})
     assert [end["step"] for end in outcome.ends] == [10, 10]

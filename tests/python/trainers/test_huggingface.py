@@ -14,6 +14,7 @@ SCRIPT = EXAMPLES / "train_hf.py"
 pytestmark = needs("transformers", "accelerate")
 
 
+@pytest.mark.full
 def test_two_islands_end_with_equal_parameters(start):
     """43 steps are 10 rounds of 4 and one of 3."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "2")
@@ -27,6 +28,7 @@ def test_two_islands_end_with_equal_parameters(start):
     assert len(grads[0]) == len(grads[1]) == 10
 
 
+@pytest.mark.full
 def test_a_checkpoint_is_exported_and_loaded(start, tmp_path, capsys):
     """transformers loads the output of `atoll export` with the job's exact parameters."""
     from atoll_launcher.main import main
@@ -43,6 +45,7 @@ def test_a_checkpoint_is_exported_and_loaded(start, tmp_path, capsys):
     assert example.digest_of(loaded) != example.digest_of(fresh)
 
 
+@pytest.mark.full
 def test_a_schedule_resumes_at_the_jobs_step(tmp_path):
     """The second run resumes from a checkpoint after 2 of 4 rounds."""
     from transformers import Trainer, TrainingArguments
@@ -69,6 +72,7 @@ def test_a_schedule_resumes_at_the_jobs_step(tmp_path):
     assert rates[1] == pytest.approx([(16 - step) / 16 for step in range(8, 16)])
 
 
+@pytest.mark.full
 def test_the_best_model_stays(tmp_path):
     """The largest loss counts as best here, so the best model is an early one."""
     from transformers import Trainer, TrainingArguments
@@ -109,6 +113,7 @@ def callback_of(*method, **options):
     return AtollCallback(*method, **options)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -125,6 +130,7 @@ def test_one_island_logs_what_the_plain_trainer_logs(tmp_path, arguments):
     assert logs[1] == pytest.approx(logs[0], rel=1e-4)
 
 
+@pytest.mark.full
 def test_the_trainers_checkpoint_resumes_to_the_same_bits(tmp_path):
     first, second = (
         trained(tmp_path, callback_of(sync_every=4), resume=resume, save_steps=7).model
@@ -133,6 +139,7 @@ def test_the_trainers_checkpoint_resumes_to_the_same_bits(tmp_path):
     assert all(map(torch.equal, first.parameters(), second.parameters()))
 
 
+@pytest.mark.full
 def test_atolls_newer_checkpoint_wins_over_the_trainers(tmp_path):
     callback = callback_of(sync_every=4, settings={"checkpoint_url": str(tmp_path / "run")})
     trained(tmp_path, callback, max_steps=13, save_steps=5)
@@ -140,6 +147,7 @@ def test_atolls_newer_checkpoint_wins_over_the_trainers(tmp_path):
     assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (20, 7)
 
 
+@pytest.mark.full
 def test_a_checkpoint_without_atolls_files_is_trained_to_its_planned_end(tmp_path):
     trained(tmp_path, save_steps=17)
     trainer = trained(tmp_path, callback := callback_of(), resume="checkpoint-17")
@@ -161,6 +169,7 @@ def test_a_feature_that_cannot_work_is_refused_at_the_start(tmp_path):
         trained(tmp_path, callback_of(), auto_find_batch_size=True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("first", "kind"), [((), atoll.Auto), ((atoll.DiLoCo,), atoll.DiLoCo)])
 def test_new_jobs_get_auto_and_stored_ones_keep_their_method(tmp_path, first, kind):
     settings = {"checkpoint_url": str(tmp_path / "run")}
@@ -169,6 +178,7 @@ def test_new_jobs_get_auto_and_stored_ones_keep_their_method(tmp_path, first, ki
     assert (type(callback.rounds.method), callback.rounds.method.steps_taken) == (kind, 10)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("length", [{"max_steps": 20}, {"num_train_epochs": 2}])
 def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     from atoll_launcher.main import main
@@ -182,6 +192,7 @@ def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     assert (trainer.state.global_step, callback.rounds.method.steps_taken) == (20, 15)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"fragments": 4}, {"inner_gain": 1}])
 def test_an_argument_that_only_auto_has_means_auto(tmp_path, options):
     trained(tmp_path, callback := callback_of(**options), max_steps=3)

@@ -15,6 +15,7 @@ SCRIPT = EXAMPLES / "train_lightning.py"
 pytestmark = needs("lightning")
 
 
+@pytest.mark.full
 def test_two_islands_end_with_equal_parameters(start):
     """43 steps are 10 rounds of 4 and one of 3."""
     job = start(SCRIPT, "--steps", "43", "--sync-every", "4", "--accumulate", "4")
@@ -24,6 +25,7 @@ def test_two_islands_end_with_equal_parameters(start):
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.sampled("arguments1")
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -102,6 +104,7 @@ def warm_up_and_plateau(optimizer, epochs):
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("resume", [None, "last.ckpt"])
 @pytest.mark.parametrize(
     ("make", "first"),
@@ -120,6 +123,7 @@ def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make
     assert after == pytest.approx({step: unbroken[step] for step in range(len(before), 30)})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("length", [{"epochs": 2}, {"epochs": 3, "max_steps": 20}])
 def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     from atoll_launcher.main import main
@@ -131,6 +135,7 @@ def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     assert rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length) == {}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_model_ends_with_averaged_weights_and_a_warning_says_where(order, caplog):
     import lightning.pytorch as pl
@@ -149,6 +154,7 @@ def test_the_model_ends_with_averaged_weights_and_a_warning_says_where(order, ca
     assert "atoll export gives the last weights" in caplog.text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("counts", [False, True])
 def test_a_schedule_of_another_class_ends_with_the_job(counts):
     """With two islands the job takes half of the steps that the trainer has planned."""

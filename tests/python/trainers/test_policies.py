@@ -29,6 +29,7 @@ def of_both(outcome, name):
     return json.loads(value)
 
 
+@pytest.mark.full
 def test_groups_that_span_processes_are_used_once_through_a_kill(tmp_path):
     """A block is three groups on two processes, and lasts for two optimizer steps."""
     trainer = {"per_device_train_batch_size": 3, "steps_per_generation": 2}
@@ -70,6 +71,7 @@ def test_no_prompt_comes_twice_from_a_stream_or_after_an_outage(tmp_path, plan):
     assert len(outcome.used) > 17 * 6
 
 
+@pytest.mark.full
 def test_trainers_that_keep_unequal_loaders_end_with_one_model(tmp_path):
     trainer = {"keeps_loader": True, **EVALUATING}
     outcome = Outcome(tmp_path, "policy", rows=[7, 16], trainer=trainer)
@@ -101,6 +103,7 @@ def callback_of(**options):
     return AtollCallback(**options)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -119,6 +122,7 @@ def test_one_island_generates_and_steps_as_the_plain_trainer_does(tmp_path, argu
     assert own == pytest.approx(plain)
 
 
+@pytest.mark.full
 def test_a_checkpoint_waits_for_its_block_and_resumes_after_it(tmp_path):
     arguments = {"num_iterations": 3, "save_strategy": "steps", "save_steps": 4, "max_steps": 15}
     _, whole = trained(tmp_path, callback_of(), **arguments)
@@ -128,6 +132,7 @@ def test_a_checkpoint_waits_for_its_block_and_resumes_after_it(tmp_path):
     assert (rest, trainer.state.global_step) == (whole[2:], 15)
 
 
+@pytest.mark.full
 def test_a_scripts_own_sampler_keeps_its_order_and_is_counted(tmp_path):
     def backwards(kind):
         rows = [n for n in range(11, -1, -1) for _ in range(2 * GROUP)]
@@ -166,6 +171,7 @@ def test_an_engine_never_generates_with_old_weights(tmp_path):
     assert not any(stale)
 
 
+@pytest.mark.full
 def test_a_resumed_job_has_its_reference_model_and_entropy_bonus(tmp_path):
     arguments = {"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 2, "max_steps": 7}
     arguments |= {"use_adaptive_entropy": True, "entropy_target": 100.0}

@@ -79,6 +79,7 @@ def test_a_head_that_is_tied_to_the_embedding_is_one_parameter(kind):
     assert torch.equal(x, model(EXAMPLE, use_cache=False).logits)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("kind", ["GPT2", "Llama"])
 def test_stages_train_it_as_one_process_does(kind, tied):

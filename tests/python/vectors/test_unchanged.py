@@ -74,6 +74,7 @@ def transformer(width, layers, *, has_biases):
     return shapes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_biases", [False, True])
 @pytest.mark.parametrize(("width", "layers"), [(64, 2), (128, 4), (768, 12), (4096, 32)])
 def test_exact_numbers_add_under_three_percent_to_a_transformer(width, layers, has_biases):
@@ -137,6 +138,7 @@ def train(job, island, round_, step):
         model.frozen.data += 0.01 * noise(70, 71, seed=seed) + 0.01
 
 
+@pytest.mark.sampled("feedback, delayed")
 @pytest.mark.processes
 @pytest.mark.parametrize("name", METHODS)
 def test_what_no_island_changes_keeps_its_bits(name):
@@ -161,6 +163,7 @@ def test_what_no_island_changes_keeps_its_bits(name):
             assert torch.equal(bits(now), before)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_joiner_replays_ternary_blocks_exact_numbers_and_held_steps(caplog, monkeypatch):
     def on_step(job, island, round_, step):

@@ -115,6 +115,7 @@ def bench_links(capsys: pytest.CaptureFixture[str], job: RunningJob) -> Any:
     return json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.full
 def test_rates_and_round_trips_of_all_links(job, capsys):
     until(lambda: members(job) == set("abcd"), "four members")
     until(lambda: len(bench_links(capsys, job)["links"]) == 12, "all links to be measured")
@@ -177,6 +178,7 @@ def is_stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
+@pytest.mark.full
 def test_chaos_undoes_a_freeze_when_terminated(job):
     """The seed gives a long first freeze, during which chaos is terminated."""
     seed = next(
@@ -207,6 +209,7 @@ def test_chaos_kills_until_one_is_left(job):
         assert job.islands[name].wait(30) == -9
 
 
+@pytest.mark.full
 @pytest.mark.skipif(bool(unsupported_reason()), reason=f"NOT TESTED: {unsupported_reason()}")
 def test_chaos_takes_down_the_coordinators_line_and_an_islands_and_heals_them(tmp_path):
     def answers(port):
@@ -273,6 +276,7 @@ def test_chaos_refuses_another_users_job(job, capsys, monkeypatch):
         assert "is not a process of yours" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_chaos_here_targets_only_local_islands(tmp_path, capsys):
     """Island `far` advertises an address of another machine."""
     job = RunningJob(tmp_path)

@@ -47,6 +47,7 @@ def tell(health, report):
     health.record_event(JobEvent(number=0, at_s=0, kind="round", message="", **fields), 1.0)
 
 
+@pytest.mark.sampled("by its warm-up-50")
 @pytest.mark.parametrize("sync_every", [5, 50])
 @pytest.mark.parametrize(
     "rate",
@@ -67,11 +68,13 @@ def test_a_jump_in_the_first_steps_is_a_ruin_also_with_calm_weights():
     assert "the loss began at 2.5, and reached 7." in verdict.headline
 
 
+@pytest.mark.full
 def test_a_spike_that_builds_up_and_stays_is_a_ruin_also_with_calm_weights():
     spike = lambda n, loss: 3 + 7 / (n + 1) + min(5, max(0, n - 120))  # noqa: E731
     assert run(shown=spike).level is Level.ALARM
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "shown",
     [
@@ -90,12 +93,14 @@ def test_a_loss_that_rises_rightly_is_none(shown):
     assert not run(shown=shown).findings
 
 
+@pytest.mark.full
 def test_a_second_phase_may_have_any_loss_and_can_be_ruined_too():
     second = {"shown": lambda n, loss: loss + 500 * (n >= 100), "loops": (100, 200)}
     assert not run(**second).findings
     assert run(lambda n: 30 if n > 180 else 0.01, **second).level is Level.ALARM
 
 
+@pytest.mark.full
 def test_the_last_checkpoint_is_judged_and_a_resumed_job_remembers(tmp_path):
     settings = {"checkpoint_url": str(tmp_path), "checkpoint_every": 5, "checkpoint_interval_s": 0}
     run(lambda n: 30 if n >= 197 else 0.01, **settings)

@@ -173,6 +173,7 @@ FAULTS: dict[str, tuple[Callable[[ServedJob], None], str]] = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_page_begins_with_the_verdict(browser, fault):
     happens, headline = FAULTS[fault]
@@ -201,6 +202,7 @@ def test_curves_have_values_under_the_pointer(browser, few):
     assert re.match(r"round \d+, \d\d:\d\d:\d\d: \d\.\d+, validation \d\.\d+$", text)
 
 
+@pytest.mark.full
 def test_a_hundred_islands(browser, many):
     browser.show(many.url, **DESKTOP)
     browser.until(f"{LIVE} && document.querySelectorAll('#islands tr').length === 100")
@@ -213,6 +215,7 @@ def test_a_hundred_islands(browser, many):
     print(f"a hundred islands are drawn in {drawn_ms:.1f} ms")
 
 
+@pytest.mark.full
 def test_a_stream_that_is_cut_is_seen_and_comes_back(browser, few):
     browser.show(few.url, **DESKTOP)
     browser.until(LIVE)
@@ -227,6 +230,7 @@ def test_a_stream_that_is_cut_is_seen_and_comes_back(browser, few):
     browser.errors.clear()  # The failed reconnects were logged as errors.
 
 
+@pytest.mark.full
 def test_the_page_follows_a_real_job_through_a_kill(browser, tmp_path):
     job = RunningJob(tmp_path)
     try:

@@ -98,6 +98,7 @@ def coordinator(namespaces, tmp_path):
     process.communicate()
 
 
+@pytest.mark.full
 def test_a_black_hole_is_found_and_the_advice_is_right(namespaces, coordinator, tmp_path):
     def run_near(command):
         operator = str(tmp_path / "certs" / "operator")

@@ -11,6 +11,7 @@ from atoll_launcher.diagnosis import node, node_probe
 GPU = {"name": "H100", "is_exact": True, "flops": 7e14, "free_bytes": 79e9, "total_bytes": 80e9}
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_this_machine_and_each_accelerator_pass(run_cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -97,6 +97,7 @@ def visible_devices(launcher: Launcher) -> dict[str, str]:
     return by_process
 
 
+@pytest.mark.full
 def test_islands_keep_their_accelerators_across_restarts(script, machine, join):
     arguments = ["--islands=2", "--nproc-per-node=2", script(PRINT), "0"]
     launcher = join(*arguments, env=machine(8))
@@ -110,6 +111,7 @@ def test_islands_keep_their_accelerators_across_restarts(script, machine, join):
     }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "environment", "expected"),
     [
@@ -138,6 +140,7 @@ def test_accelerators_are_divided_between_two_islands(
     assert list(dict(sorted(visible_devices(launcher).items())).values()) == expected
 
 
+@pytest.mark.full
 def test_a_launcher_takes_free_accelerators_and_warns_when_sharing(script, machine, tmp_path, join):
     path, launchers = script(PRINT), []
     for number in range(3):
@@ -203,6 +206,7 @@ print("trains")
 """
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_an_island_whose_torch_sees_none_of_its_gpus_stops_for_good(script, machine, launch):
     launcher = launch("run", "--standalone", "--plain", script(TRAINS), env=machine(2))

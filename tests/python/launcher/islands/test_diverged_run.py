@@ -36,6 +36,7 @@ def run(folder, first_bad, first_good):
     return forked.run(["-m", "atoll_launcher", *words], cwd=folder, env=env)
 
 
+@pytest.mark.sampled("18")
 @pytest.mark.parametrize("first_bad", [14, 18])
 def test_the_last_line_of_a_diverged_run_takes_it_back(first_bad, tmp_path):
     done = run(tmp_path, first_bad, 99)
@@ -55,6 +56,7 @@ def test_the_last_line_of_a_diverged_run_takes_it_back(first_bad, tmp_path):
     assert (ended.code, f"atoll: {ended.message}") == (9, f"{last}  # on palm")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("bad", [(9, 16), (19, 20)], ids=["recovered", "one odd round"])
 def test_other_runs_succeed(bad, tmp_path):
     done = run(tmp_path, *bad)
@@ -87,6 +89,7 @@ def run_real(folder, *arguments):
     return forked.run(["-m", "atoll_launcher", *words], cwd=folder, env=env)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("bad_from", "text"),
     [("0", "No good checkpoint is stored"), ("95", "The last good checkpoint is of round 10.")],

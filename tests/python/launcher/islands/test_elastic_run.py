@@ -99,6 +99,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.full
 def test_workers_leave_gracefully_alone_or_together(launch, script, tmp_path):
     launcher = launch("run", "--elastic", "--workers", "3", script(LEAVES))
     assert launcher.wait_for("left", island="island-0")["reason"] == "drained"

@@ -26,6 +26,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_worker_that_outlives_its_island_does_not_hide_its_death(launch, script):
     # Use TCP: shared memory detects a death by other means.
@@ -59,6 +60,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.full
 def test_data_loader_workers_run_during_a_session(launch, script):
     environment = {**os.environ, "GRPC_ENABLE_FORK_SUPPORT": ""}  # gRPC's default is to support it
     options = ("--islands=2", "--max-restarts=0")

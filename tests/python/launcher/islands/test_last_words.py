@@ -20,6 +20,7 @@ while len(list(pathlib.Path().glob("*.failed"))) < 2:
 """
 
 
+@pytest.mark.sampled("os.kill(os.getpid(), 9)-0")
 @pytest.mark.parametrize(("death", "tracebacks"), [("1 / 0", 1), ("os.kill(os.getpid(), 9)", 0)])
 def test_the_siblings_tracebacks_stay_in_their_logs(death, tracebacks, launch, script):
     options = ["--standalone", "--nproc-per-node=3", "--max-restarts=0"]

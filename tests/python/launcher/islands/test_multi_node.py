@@ -136,6 +136,7 @@ def test_a_killed_process_restarts_the_island_on_both_nodes(launch, script, tmp_
     restart_after_a_kill(Job(launch, tmp_path, script(WAITS), str(stop)), stop, "127.0.0.1")
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_two_machines_are_one_island(launch, script, tmp_path):
     stop = tmp_path / "stop"
@@ -144,6 +145,7 @@ def test_two_machines_are_one_island(launch, script, tmp_path):
         restart_after_a_kill(job, stop, "first-node")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_lost_launcher_is_waited_for(launch, script, tmp_path, lost):
     stop = tmp_path / "stop"
@@ -171,6 +173,7 @@ signal.pause()
 """
 
 
+@pytest.mark.full
 def test_all_launchers_name_the_cause(launch, script, tmp_path):
     job = Job(launch, tmp_path, script(FAILS))
     nodes = [job.node(rank) for rank in (0, 1)]
@@ -182,6 +185,7 @@ def test_all_launchers_name_the_cause(launch, script, tmp_path):
     job.first.end()
 
 
+@pytest.mark.full
 def test_mismatched_options_are_reported(launch, script, tmp_path):
     job = Job(launch, tmp_path, script("import signal\nsignal.pause()"))
     first = job.node(0)
@@ -200,6 +204,7 @@ signal.pause()
 """
 
 
+@pytest.mark.sampled("0")
 @pytest.mark.parametrize("first", [0, 1])
 def test_stopping_one_launcher_stops_the_other(launch, script, tmp_path, first):
     job = Job(launch, tmp_path, script(IDLES))

@@ -118,6 +118,7 @@ def test_a_busy_port_is_named_before_anything_starts(tmp_path, stack):
     assert f"--link-port: this machine's islands need ports {first}-{first + 1}" in done.stderr
 
 
+@pytest.mark.full
 def test_the_coordinators_host_relays_also_after_its_restart(tmp_path, stack):
     refusing = port_of(hold(stack, 1))
     port = free_ports(5)
@@ -169,6 +170,7 @@ def test_the_coordinators_host_relays_also_after_its_restart(tmp_path, stack):
     assert [len(job.events("started")) for job in jobs] == [1, 1]
 
 
+@pytest.mark.full
 def test_the_doctor_has_the_coordinator_try_each_port(tmp_path, stack):
     other = hold(stack, 2)
     first = free_ports(2)

@@ -85,6 +85,7 @@ def test_islands_get_their_environment_and_arguments(coordinator, script, join):
         }
 
 
+@pytest.mark.full
 def test_a_killed_island_restarts_and_appends_to_its_log(script, join):
     path = script(
         "import os, signal\n"
@@ -119,6 +120,7 @@ def test_a_script_that_cannot_start_is_explained_once(script, join):
     assert ".log" in err
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("text", ["import nonexistent_module\n", "def broken(:\n"])
 def test_quiet_still_shows_why_a_script_failed(text, script, join):
     path = script("print('hello', flush=True)\n" + text)
@@ -139,6 +141,7 @@ def test_a_failing_script_is_given_up_and_makes_exit_code_5(script, join):
     assert "failed; 1 of 2 islands finished" in err
 
 
+@pytest.mark.sampled("15-0")
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 0), (signal.SIGHUP, 129)]
 )
@@ -151,6 +154,7 @@ def test_stop_signals_end_everything(number, code, script, join):
     assert ended == [signal.SIGTERM] * 2, "islands that obey need not be killed"
 
 
+@pytest.mark.full
 def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script, join):
     launcher = join("--islands=2", script(STUBBORN))
     read_until(launcher.process.stdout, "ready", times=2)
@@ -216,6 +220,7 @@ def test_ctrl_c_on_a_terminal_gives_the_terminal_back(script, join):
     os.close(terminal)
 
 
+@pytest.mark.full
 def test_an_unread_stdout_does_not_block_the_job(script, join):
     path = script("for number in range(100_000):\n    print('line', number)\n")
     launcher = join(path)
@@ -226,6 +231,7 @@ def test_an_unread_stdout_does_not_block_the_job(script, join):
     assert log.endswith("line 99999\n")
 
 
+@pytest.mark.full
 def test_a_closed_stdout_does_not_end_the_job(script, join):
     launcher = join(script("print('x\\n' * 100_000)"))
     assert launcher.process.stdout is not None

@@ -46,6 +46,7 @@ def seen(log: Path) -> list[str]:
     return [line for line in log.read_text().splitlines() if line.startswith(("islands", "rounds"))]
 
 
+@pytest.mark.full
 def test_a_killed_shard_takes_its_island_out_and_the_island_comes_back(launch, script, tmp_path):
     stop = tmp_path / "stop"
     options = ["--islands=2", "--nproc-per-node=2", "--min-islands=2", "--threads=1"]

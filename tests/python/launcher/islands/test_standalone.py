@@ -57,6 +57,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ends_after_s", ["0", "2"])  # before the other island, and after it
 def test_an_island_that_failed_and_was_missing_at_the_end_is_named(launch, script, ends_after_s):
     job = ("run", "--standalone", "--islands=2", script(FAILS_BESIDE), ends_after_s)
@@ -94,6 +95,7 @@ def test_the_same_error_twice_is_not_tried_a_third_time(launch, script, tmp_path
     assert f"is odd ({path}:{line}); log in " in err.splitlines()[-1]
 
 
+@pytest.mark.full
 def test_another_shell_sees_and_joins_the_job(launch, script, tmp_path):
     path = script(PATIENT)
     host = launch("run", "--standalone", "--job", "lagoon", path)

@@ -56,6 +56,7 @@ def printed_by(path: Path, text: str) -> list[str]:
     return ended.stderr.splitlines()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("text", "error", "line"),
     [

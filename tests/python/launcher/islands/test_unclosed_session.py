@@ -21,6 +21,7 @@ for x in session.batches(torch.ones(64, 1), batch_size=2, steps=8):
 ONLY_SUMS = "import torch, atoll\nsession = atoll.join()\nsession.all_reduce(torch.ones(1))\n"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("text", "reason"),
     [

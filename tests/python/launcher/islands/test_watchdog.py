@@ -81,6 +81,7 @@ session.close()
 """
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_hangs_and_work_in_real_jobs(tmp_path, monkeypatch):

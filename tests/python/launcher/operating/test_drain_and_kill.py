@@ -82,6 +82,7 @@ def test_an_operator_reads_logs_drains_and_kills(launch, tmp_path):
     follower.communicate(timeout=DEADLINE_S)
 
 
+@pytest.mark.full
 def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch):
     job = launch(
         "run", "--standalone", "--islands=2", str(WORKER.parents[1] / "watching/light_island.py")
@@ -107,6 +108,7 @@ def test_an_island_that_hangs_is_started_again_and_the_job_can_be_stopped(launch
     job.end()
 
 
+@pytest.mark.full
 def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch):
     job, address = training(launch)
     assert atoll("drain", address, "island-1").returncode == 0
@@ -119,6 +121,7 @@ def test_a_drained_island_that_was_brought_back_restarts_after_a_crash(launch):
     assert "island-1 starts again in 1 s" in job.end()[1]
 
 
+@pytest.mark.full
 def test_sigterm_drains_an_island_or_the_whole_launcher(launch):
     job, _ = training(launch)
     os.kill(pid_of(job, "island-1"), signal.SIGTERM)
@@ -160,6 +163,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.full
 def test_draining_a_custom_loop_prints_one_line_and_no_traceback(launch, script, tmp_path):
     path = script(OWN_LOOP)
     job = launch(

@@ -152,6 +152,7 @@ with atoll.join() as session:
 """
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_job_reaches_tensorboard_wandb_and_a_webhook(launch, script, tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -209,6 +209,7 @@ def test_text_output_has_tables_a_recommendation_and_warnings(run_cli):
     assert err.count("\n") == 1
 
 
+@pytest.mark.full
 def test_the_largest_of_everything_is_planned(run_cli):
     largest = ["--params", "1e12", "--layers", "1000", "--islands", "10000", "--start", "layer"]
     value = planned(run_cli, *largest, "--link", "10tbit,0ms")

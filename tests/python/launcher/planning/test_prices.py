@@ -137,6 +137,7 @@ def test_an_ambiguous_comma_gets_its_two_readings():
         parse_offers("prices", TABLE.replace("fast,10", 'fast,"3,400"').encode())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "words", ["plan --params 1M --layers 3 --steps 9 --prices p.csv", "up --dry-run job.toml"]
 )

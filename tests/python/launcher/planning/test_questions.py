@@ -22,6 +22,7 @@ def offline(monkeypatch):
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
+@pytest.mark.sampled(15)
 @pytest.mark.parametrize("question", QUESTIONS, ids=lambda question: question[:40])
 def test_a_question_in_words(question, run_cli, usage_error):
     def figures(*words):

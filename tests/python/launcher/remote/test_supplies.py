@@ -49,6 +49,7 @@ def supplies(tmp_path, monkeypatch):
     return make
 
 
+@pytest.mark.full
 def test_the_script_runs_beside_the_hosts_torch(supplies, capsys):
     wheel("atoll", "torch>=2.9", "needed", 'absent; extra == "test"')
     wheel("needed")

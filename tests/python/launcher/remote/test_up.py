@@ -346,6 +346,7 @@ def await_all(job: Launcher) -> None:
             return
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_sigterm_makes_all_hosts_leave_gracefully(launch, sshd, tmp_path):
     polite = tmp_path / "train.py"
@@ -369,6 +370,7 @@ def test_sigterm_makes_all_hosts_leave_gracefully(launch, sshd, tmp_path):
     assert connections(tmp_path) == []
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_host_that_does_not_leave_in_time_is_named(launch, sshd, tmp_path):
     deaf = tmp_path / "train.py"
@@ -391,6 +393,7 @@ def test_a_host_that_does_not_leave_in_time_is_named(launch, sshd, tmp_path):
     assert connections(tmp_path) == []
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_job_that_can_never_begin_ends(launch, sshd, tmp_path):
     broken = tmp_path / "train.py"
@@ -421,6 +424,7 @@ def test_hosts_that_are_not_ready_are_all_named(launch, sshd, tmp_path):
     assert "reef:" not in err
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_host_revoked_in_an_earlier_run_stays_out(launch, tmp_path):
     script = tmp_path / "train.py"

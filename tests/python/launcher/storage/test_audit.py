@@ -35,6 +35,7 @@ def train(tmp_path, script, monkeypatch):
     return run
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("job", "says"),
     [

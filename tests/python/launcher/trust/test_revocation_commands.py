@@ -122,6 +122,7 @@ def ask(certs: Path, address: str, token: str, request: bytes) -> str:
     return ""
 
 
+@pytest.mark.full
 def test_a_revocation_invalidates_earlier_tokens(certs, tmp_path, atoll):
     def enroll(token, island):
         return atoll("certs", "enroll", token, "--island", island, "--out", f"out-{island}")

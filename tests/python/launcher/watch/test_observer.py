@@ -141,6 +141,7 @@ def test_a_coordinator_that_stops_its_job_is_not_missed(coordinator, script, joi
     assert (code, "does not answer" in out) == (5, False), out
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_join_is_inferred_from_the_status_if_its_event_is_lost(
     coordinator, script, tmp_path, join

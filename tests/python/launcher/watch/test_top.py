@@ -90,6 +90,7 @@ def test_a_hundred_islands_fit_on_any_terminal():
     assert "palm-9 left: drained" in text
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator):
     coordinator.status.CopyFrom(a_status(3))
@@ -116,6 +117,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator):
     os.close(terminal)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_without_a_terminal_it_prints_lines_until_ctrl_c(coordinator):
     coordinator.status.CopyFrom(a_status(3))

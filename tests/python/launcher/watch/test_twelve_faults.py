@@ -86,6 +86,7 @@ def pid_of(job, island="island-1"):
     return job.wait_for("started", island=island)["pid"]
 
 
+@pytest.mark.full
 def test_slow_nans_and_a_hang(job, screen, tmp_path):
     with fault(tmp_path / "slow"):
         screen(rf"island-1 is slow.*since {CLOCK}.*atoll drain island-1")
@@ -100,6 +101,7 @@ def test_slow_nans_and_a_hang(job, screen, tmp_path):
     assert "waits for island-1" in (tmp_path / "notices").read_text()
 
 
+@pytest.mark.full
 def test_a_freeze_a_crash_loop_and_a_failure(job, screen, tmp_path):
     os.kill(pid_of(job), signal.SIGSTOP)
     screen(rf".*island-1 is gone since {CLOCK}.*nothing was heard")
@@ -134,6 +136,7 @@ def test_failing_checkpoints_a_full_disk_and_an_old_certificate(launch, script, 
         screen(rf"No checkpoint since {CLOCK}.*atoll logs island-0")
 
 
+@pytest.mark.full
 def test_too_few_islands_and_a_dead_coordinator(launch, script, screen, monkeypatch):
     address = f"127.0.0.1:{free_port()}"
     words = ["-m", "atoll_launcher", "coordinator", f"--listen={address}", "--min-islands=3"]
