@@ -121,7 +121,7 @@ groups:
         expr: increase(atoll_coordinator_notices_total{kind="outlier"}[15m]) > 0
         labels: {severity: notice}
         annotations:
-          summary: "job {{ $labels.job }}: an island's Delta was far too large"
+          summary: "job {{ $labels.job }}: an island's outer gradient was far too large"
           description: "It was left out. atoll status names the island; check its GPUs, data and learning rate."
       - alert: AtollIslandDisagrees
         expr: max by (job, island) (atoll_delta_agreement_ratio) < 0

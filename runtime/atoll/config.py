@@ -349,7 +349,7 @@ class SessionSettings:
         "the island follows the one that leads.",
         check=parse_addresses,
     )
-    job: str = setting("job", "Name of the job; peers of another job are refused.")
+    job: str = setting("job", "Name of the job; islands of another job are refused.")
     island: str | None = setting(
         None,
         "Name of this island, unique in the job and the same in all its processes; not set: host "
@@ -390,8 +390,8 @@ class SessionSettings:
     link_slot: int = setting(0, "This island's turn among link_slots, from 0.", minimum=0)
     max_rate: str | None = setting(
         None,
-        "The most that this island sends to other islands, such as 100mbit or 12MB/s, for all its "
-        "processes together; not set: no cap.",
+        "Limit on the bandwidth that this island sends to other islands, such as 100mbit or "
+        "12MB/s, for all its processes together; not set: no cap.",
         check=parse_max_rate,
     )
     connections: int | None = setting(
@@ -542,8 +542,8 @@ class SessionSettings:
     )
     outlier_ratio: float = setting(
         6.0,
-        "This island's Delta is left out if it is this many times as large as the others', and "
-        "unusual for the island; 0: never.",
+        "This island's outer gradient is left out if it is this many times as large as the "
+        "others', and unusual for the island; 0: never.",
         minimum=0,
     )
     leave_s: float = setting(

@@ -135,7 +135,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--advertise",
         default="",
         metavar="HOST:PORT",
-        help="address that peers dial, if different from --listen",
+        help="address that islands dial, if different from --listen",
     )
     parser.add_argument(
         "--store",

@@ -115,7 +115,9 @@ class ViewChanged(RuntimeFault):
 
     def __init__(self, what: str, before: int, after: int) -> None:
         change = f" from {before} to {after} members" if before and after else ""
-        super().__init__(f"{what}: the view changed{change} while it was under way; call it again")
+        super().__init__(
+            f"{what}: the membership changed{change} while it was under way; call it again"
+        )
         self.before = before
         self.after = after
 

@@ -51,7 +51,9 @@ def format_max_rate(bytes_per_s: float) -> str:
 def _bytes_per_s(text: str) -> float:
     match = _RATE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"'{text}' is not a rate; write it like 200mbit or 1.5gbit, or 12MB/s")
+        raise ValueError(
+            f"'{text}' is not a bandwidth; write it like 200mbit or 1.5gbit, or 12MB/s"
+        )
     number, prefix, binary, in_bits, in_bytes = match.groups()
     if not in_bits and not in_bytes and prefix in "mgt":  # People write mb/s for either.
         raise ValueError(
@@ -61,5 +63,5 @@ def _bytes_per_s(text: str) -> float:
     scale = (1024.0 if binary else 1000.0) ** (1 + "kmgt".index(prefix.lower()))
     bits: float = float(number) * scale * (8 if in_bytes else 1)
     if not SLOWEST_BITS_PER_S <= bits <= FASTEST_BITS_PER_S:
-        raise ValueError(f"the rate {text.strip()} is not in 10kbit .. 10tbit")
+        raise ValueError(f"the bandwidth {text.strip()} is not in 10kbit .. 10tbit")
     return bits / 8

@@ -112,7 +112,8 @@ def format_finding(finding: CheckResult, *, colored: bool) -> str:
     level = f"{finding.level.value:<5}"
     if colored:
         level = f"\x1b[{COLORS[finding.level]}m{level}\x1b[0m"
-    text = f"{level} {finding.about:<21} {finding.text}"
+    about = "bandwidth" if finding.about == "rate" else finding.about  # JSON keeps its name.
+    text = f"{level} {about:<21} {finding.text}"
     return f"{text}\n{'':<6}{'':<21} -> {finding.advice}" if finding.advice else text
 
 

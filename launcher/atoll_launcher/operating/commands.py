@@ -206,7 +206,7 @@ def logs(words: tuple[str, ...], lines: int, follow: bool, tls: Path | None) -> 
 @click.option("--notify", metavar="URL|COMMAND", help=describe(RunSettings)["notify"])
 @TLS
 def top(address: str | None, plain: bool, tls: Path | None, **outlets: str | None) -> int:
-    """Follow a job in the terminal: islands, links, rates, rounds, loss, events; q ends it."""
+    """Follow a job in the terminal: islands, links, bandwidths, rounds, loss, events; q ends it."""
     from atoll_launcher.watch.top import top as follow
 
     # Ignore ATOLL_TRACK and ATOLL_NOTIFY: the job's launcher already acts on them.

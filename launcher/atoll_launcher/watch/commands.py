@@ -66,7 +66,7 @@ def doctor(
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @TLS
 def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -> int:
-    """Show rates and round trips between the islands of a running job."""
+    """Show bandwidths and round trips between the islands of a running job."""
     from atoll_launcher.watch.links import show_links
 
     coordinator, credentials = locate_job(address, tls)

@@ -143,7 +143,7 @@ def _table(top: TopState, islands: Sequence[Sequence[pb.PeerStatus]], width: int
 def _links(links: Sequence[MeasuredLink]) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     table.add_column("slowest links", no_wrap=True)
-    table.add_column("rate", justify="right", no_wrap=True)
+    table.add_column("bandwidth", justify="right", no_wrap=True)
     table.add_column("round trip", justify="right", no_wrap=True)
     for link in links:
         table.add_row(

@@ -622,7 +622,10 @@ class CollectiveCalls(ABC):
             ids = self.members_of(epoch)
         if self.peer_id not in ids:
             raise self._explain(
-                errors.SessionClosed(f"this island is not a member of view {epoch} of the job")
+                errors.SessionClosed(
+                    f"this island was not a member of the job in view {epoch}; use "
+                    "session.view.epoch"
+                )
             )
         return epoch, ids, ids.index(self.peer_id)
 

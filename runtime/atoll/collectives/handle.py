@@ -77,7 +77,7 @@ class Handle(Generic[R_co]):
             kind: The op's label in metrics.
             what: The op's description in error messages.
             buffers: Kept alive while the op may access them.
-            bound_to: The epoch of the view that the op is bound to, or 0 for any.
+            bound_to: The number of the view that the op is bound to, or 0 for any.
         """
         self._registry = registry
         self._op = op

@@ -89,5 +89,7 @@ class LinkWatch:
         self._next_correction_s = now_s + self._backoff_s
         self._backoff_s = min(2 * self._backoff_s, LONGEST_WAIT_S)
         summary = ", ".join(f"{peer.hex()[:8]}: {ratio:.2f}" for peer, ratio in lasting.items())
-        logger.info("link rates differ from their measurement by these factors: %s", summary)
+        logger.info(
+            "the links' bandwidths differ from their measurement by these factors: %s", summary
+        )
         self._correct(lasting)

@@ -34,7 +34,9 @@ class CoordinatorMetrics:
         self._leader_changes = self._counter(
             "leader_changes", "Changes of leader that this coordinator has observed."
         )
-        self._epoch = self._gauge("epoch", "Epoch number of the newest view.")
+        self._epoch = self._gauge(
+            "epoch", "Number of the newest view; it grows with each change of members."
+        )
         self._members = self._gauge("members", "Number of islands in the newest view.")
         self._peers = self._gauge("peers", "Number of registered peers, whether members or not.")
         self._connected = self._gauge(

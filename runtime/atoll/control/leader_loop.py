@@ -57,7 +57,7 @@ class LeaderLoop:
             except StoreUnavailable as error:
                 if not self._store_down:
                     logger.error(
-                        "%s; islands train on, but nobody can join, leave or be replaced until it "
+                        "%s; islands train on, but none can join, leave or be replaced until it "
                         "answers; trying again",
                         error,
                     )

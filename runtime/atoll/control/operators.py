@@ -123,7 +123,7 @@ class Operators:
         if request.island not in term.machine.islands and await self._dismiss(request.island, term):
             return pb.DrainReply(message=_GONE.format(request.island))
         await self._require_island(request.island, term, context)
-        why = request.message or "an operator wants it"
+        why = request.message or "an operator has asked for it"
         await term.handled(DrainRequested(island=request.island, message=why))
         return pb.DrainReply()
 
@@ -144,10 +144,10 @@ class Operators:
                 f"{request.island} alone has the job's model: without it the job goes back to its "
                 "last checkpoint, or starts from scratch",
             )
-        action = "has put it out"
+        action = "has removed it"
         if request.restart:
             await self._restart(request.island, context)
-            action = "has it started again"
+            action = "has restarted it"
         await term.handled(
             KillRequested(
                 island=request.island,

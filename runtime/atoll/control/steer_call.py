@@ -33,7 +33,7 @@ _MAX_TEXT = 120
 """An order travels in an op's memo, so its texts are short."""
 _MAX_NUMBER = 10**9
 _NOT_STEERABLE = (
-    "no island of this job takes orders: it has not begun to train, or it uses NoLoCo without a "
+    "this job cannot be changed now: it has not begun to train, or it uses NoLoCo without a "
     "codec or ElasticIsland; see atoll status"
 )
 
@@ -100,7 +100,8 @@ async def _go_on(
     rounds = sorted(set(term.machine.ahead.values()))
     if not request.anyway:
         risk = (
-            f"the job would keep its course, and set aside the checkpoint of round {rounds[-1]}"
+            "the job would keep its current state, and set aside the checkpoint of round "
+            f"{rounds[-1]}"
             if wait is None
             else f"{wait}. The job would go on from round {wait.offered}, and repeat later ones"
         )

@@ -48,9 +48,10 @@ def warn_if_unstable(lr: float, momentum: float, *, is_late: bool) -> None:
     """Logs a warning if the rate is beyond its bound, unless the last call had these values."""
     if lr > (bound := largest_stable_lr(momentum, is_late=is_late)):
         logger.warning(
-            "an outer rate of %g with momentum %g is likely to diverge%s; keep it below %.2f",
+            "an outer learning rate of %g with momentum %g is likely to diverge%s; keep it below "
+            "%.2f",
             lr,
             momentum,
-            " when the mean arrives a round late" if is_late else "",
+            " when the averaged update arrives a round late" if is_late else "",
             bound,
         )

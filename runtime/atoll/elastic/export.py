@@ -70,7 +70,7 @@ def load_layers(url: str, layers: Sequence[nn.Module] | nn.Module) -> int:
             values = _read_parameters(checkpoint.in_order)
         except CheckpointError as error:
             problem = str(error)
-            logger.warning("step %d is passed over: %s", step, problem)
+            logger.warning("step %d is skipped: %s", step, problem)
             continue
         for other in others:
             with suppress(MismatchError):

@@ -92,7 +92,8 @@ class ElasticIsland:
         optimizer: One of torch's element-wise optimizers, made from the model's parameters.
             Defaults to AdamW.
         scheduler: A torch scheduler of that optimizer. The island steps it.
-        learning_rate: Replaces `scheduler`: maps the step, from 0, to the first group's rate.
+        learning_rate: Replaces `scheduler`: maps the step, from 0, to the first group's learning
+            rate.
         compile: Runs the layers and the loss through torch.compile.
         initialize: Called with (name, module) to set the values of a model on the meta device,
             after the modules' own `reset_parameters()`. Random values depend on `seed`.

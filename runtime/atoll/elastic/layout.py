@@ -76,7 +76,7 @@ class Layout:
         """Returns the indices of a worker's stages. Raises MisuseError if it has none."""
         indices = tuple(i for i, stage in enumerate(self.stages) if worker in stage.workers)
         if not indices:
-            raise MisuseError(f"worker {worker} has no part in the layout of epoch {self.epoch}")
+            raise MisuseError(f"worker {worker} has no part in the layout of view {self.epoch}")
         return indices
 
     def stage_of_layer(self, layer: int) -> int:

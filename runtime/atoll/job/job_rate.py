@@ -165,7 +165,7 @@ class JobRate:
         logger.warning(
             "this script sets the learning rate to %.3g, and that of %s to %.3g, so this island "
             "steps with the latter. A slow or restarted island counts other steps than the job: "
-            "compute the rate from outer.position.steps, or name its schedule in keep=",
+            "compute the learning rate from outer.position.steps, or name its schedule in keep=",
             *(own.high, leader.island, leader.high),
         )
 

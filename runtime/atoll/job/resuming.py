@@ -22,7 +22,7 @@ AUTHOR = "the resumed script"
 _NAMES = {
     "momentum": "the outer momentum",
     "early": "the eager update's early part",
-    "mean": "the mean of error feedback",
+    "mean": "the averaged update of error feedback",
 }
 
 

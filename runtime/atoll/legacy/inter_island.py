@@ -228,10 +228,10 @@ class InterIslandMethod:
 
 @dataclass(frozen=True, kw_only=True)
 class InterIslandDiLoCo(InterIslandMethod):
-    """DiLoCo (arXiv 2311.08105): a Nesterov step along the mean of shared - p.
+    """DiLoCo (arXiv 2311.08105): a Nesterov step along the averaged outer gradient.
 
     Attributes:
-        lr: The outer rate. It and `momentum` have the defaults of `atoll.DiLoCo`.
+        lr: The outer learning rate. It and `momentum` have the defaults of `atoll.DiLoCo`.
         codec: The encoding of messages; None sends fp32.
         error_feedback: Adds the codec's error to the next message.
         overlap: "delayed" or "eager" (arXiv 2502.12996) runs the exchange during the next round.
@@ -301,7 +301,7 @@ class InterIslandStreamingDiLoCo(InterIslandMethod):
 
 @dataclass(frozen=True, kw_only=True)
 class InterIslandLocalSGD(InterIslandMethod):
-    """Local SGD: all islands continue from the mean of their parameters."""
+    """Local SGD: all islands continue from the average of their parameters."""
 
     codec: str | None = None
 

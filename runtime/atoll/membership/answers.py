@@ -22,7 +22,11 @@ def on_fenced(state: State, peer: Peer, message: Fenced) -> None:
     if message.epoch and not any(
         entry.view.epoch == message.epoch and entry.view.members for entry in state.views.issued
     ):
-        state.lose(peer, Departure.PROTOCOL, f"it says it has installed view {message.epoch}")
+        state.lose(
+            peer,
+            Departure.PROTOCOL,
+            f"it claims a list of members (view {message.epoch}) that the job has not reached",
+        )
         return
     if any(not c.started >= c.done >= c.committed for c in message.progress.values()):
         state.lose(peer, Departure.PROTOCOL, "it says that more is done than started")

@@ -26,7 +26,7 @@ class PendingDeparture:
         """Records a request to leave after the current round. Returns True for the first one."""
         first = not self.why
         if first:
-            self.why, self._requested_s = message or "an operator wants it", now_s
+            self.why, self._requested_s = message or "an operator has asked for it", now_s
         return first
 
     def must_leave(self, now_s: float) -> bool:

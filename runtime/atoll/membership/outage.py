@@ -199,5 +199,5 @@ def _report(state: State, peer: Peer, line: Line) -> None:
         state.publish(
             "outage",
             f"nothing reaches the coordinator from {'any island' if peer.is_local else 'outside'}; "
-            "its own line may be down, so the members stay members",
+            "its own link may be down, so no island is removed",
         )

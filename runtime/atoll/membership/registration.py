@@ -144,7 +144,7 @@ def _check_job(state: State, message: Register) -> str:
     job, epoch = state.options.job, state.newest.view.epoch
     if message.protocol_version != PROTOCOL_VERSION:
         return (
-            f"this coordinator speaks version {PROTOCOL_VERSION} of the protocol, the peer "
+            f"this coordinator speaks version {PROTOCOL_VERSION} of the protocol, the island "
             f"{message.protocol_version}; install the same release of atoll everywhere"
         )
     if message.job != job:
@@ -156,8 +156,9 @@ def _check_job(state: State, message: Register) -> str:
         return f"the job was stopped: {state.job.stopping}"
     if message.installed_epoch > epoch:
         return (
-            f"the peer has installed view {message.installed_epoch}, of which this coordinator "
-            "knows nothing: it was started again without its store; start the islands again"
+            "this coordinator was restarted without its store, and has forgotten the job that "
+            "this island was in; restart the islands, which resume from their newest checkpoint, "
+            "and give the coordinator --store so that a job survives its restart"
         )
     return ""
 

@@ -151,7 +151,11 @@ def _request_abort(state: State) -> None:
 def on_installed(state: State, peer: Peer, epoch: int) -> None:
     """Records that a peer has installed a view, and removes the peer if that view omits it."""
     if epoch > state.newest.view.epoch:
-        state.lose(peer, Departure.PROTOCOL, f"it says it has installed view {epoch}")
+        state.lose(
+            peer,
+            Departure.PROTOCOL,
+            f"it claims a list of members (view {epoch}) that the job has not reached",
+        )
         return
     peer.installed_epoch = max(peer.installed_epoch, epoch)
     change = state.views.change
@@ -172,7 +176,7 @@ def on_installed(state: State, peer: Peer, epoch: int) -> None:
         detail = explain_forced_leave(state.islands[peer.info.island])
         state.depart(peer, Departure.SHARD_LOST, detail, expel=True)
     else:
-        how = "after an error" if peer.leaving is Departure.CRASHED else "in good order"
+        how = "after an error" if peer.leaving is Departure.CRASHED else "gracefully"
         state.depart(peer, peer.leaving, peer.left(f"it left {how}"))
 
 

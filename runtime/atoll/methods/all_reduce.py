@@ -34,7 +34,7 @@ _HOOKS = ("run", "take_delta", "read_delta", "delta_buffer", "after_outer_step",
 
 
 class AllReduce(Exchange[Mean]):
-    """Averages the members' Deltas. Each member sends 2 (N - 1) / N times the encoded fragment."""
+    """Averages the outer gradients. Each member sends 2 (N - 1) / N times the encoded fragment."""
 
     residual_type = Residual
     spares_small_tensors = False

@@ -28,9 +28,10 @@ _COLUMNS = 1 << 14
 class AdaptiveBatchSize:
     """Grows the batches of `Session.batches` when the norm test asks for it.
 
-    The test treats a round's Delta as the gradient and an island's samples in that round as the
-    batch, so Delta varies between islands by ||Var_i||_1 / samples. It counts only members that
-    contributed to the round, needs at least two, and adds 4 or 8 bytes to the exchange.
+    The test treats a round's outer gradient, Delta, as the gradient and an island's samples in that
+    round as the batch, so Delta varies between islands by ||Var_i||_1 / samples. It counts only
+    members that contributed to the round, needs at least two, and adds 4 or 8 bytes to the
+    exchange.
 
     The batch size is part of the shared data position. Joiners and checkpoints receive it, and it
     survives the loss of any member.
@@ -63,7 +64,7 @@ class AdaptiveBatchSize:
         """Returns the batch size that follows `batch`.
 
         `mean_square` is the mean of ||Delta_m||^2 over the members, each of which trained on
-        `samples` samples. `squared_norm` is that of the mean Delta.
+        `samples` samples. `squared_norm` is that of the averaged update.
         """
         if members < 2 or not (math.isfinite(mean_square) and math.isfinite(squared_norm)):
             return batch

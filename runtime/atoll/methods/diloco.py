@@ -40,12 +40,13 @@ if TYPE_CHECKING:
 
 
 class DiLoCo(Method):
-    """Averages the islands' outer gradients, and takes a Nesterov step along the mean.
+    """Averages the islands' outer gradients, and takes a Nesterov step along that average.
 
     All members hold the same bits, except with overlap="eager". A lost member is missing from the
-    mean, and its samples return to the pool. A joiner receives the shared state, and contributes
+    average, and its samples return to the pool. A joiner receives the shared state, and contributes
     from its first full round on. The inner optimizer's state and the residual of error feedback
-    stay with their island. docs/methods.md has the bytes and the churn rules of each variant.
+    stay with their island. docs/methods.md has each variant's bytes, and its rules for joins and
+    losses.
     """
 
     outer_lr: float = job_setting("outer_lr", "_nesterov.lr")
@@ -93,9 +94,9 @@ class DiLoCo(Method):
                 which diverges at 0.7. A job that has begun keeps its own default.
             outer_momentum: The outer momentum, mu. Defaults to 0.9, or to 0.5 with `overlap` and
                 no `outer_lr`.
-            overlap: "delayed" applies each mean one round late, which costs quality. "eager" (arXiv
-                2502.12996) applies the island's own part of the mean immediately.
-            codec: The encoding of Delta on the wire (docs/codecs.md), or None for fp32.
+            overlap: "delayed" applies each averaged update one round late, which costs quality.
+                "eager" (arXiv 2502.12996) applies the island's own part of it immediately.
+            codec: The encoding of outer gradients on the wire (docs/codecs.md), or None for fp32.
             error_feedback: "ef" (or True), "ef21" or "econtrol" (arXiv 2311.05645). Carries the
                 codec's error over to later rounds.
             feedback_eta: EControl's eta.

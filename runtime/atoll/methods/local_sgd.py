@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class LocalSGD(Method):
-    """Every `sync_every` inner steps all islands take the weighted mean of their parameters.
+    """Every `sync_every` inner steps all islands take the weighted average of their parameters.
 
     This is FedAvg, or DiLoCo with eta 1 and mu 0. With SGD as the inner optimizer and sync_every 1
-    it is data parallelism. Islands send Delta rather than parameters, so that a codec loses less.
-    Traffic and the handling of joins and losses are as in `DiLoCo`.
+    it is data parallelism. Islands send outer gradients rather than parameters, so that a codec
+    loses less. Traffic and the handling of joins and losses are as in `DiLoCo`.
 
     `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
     """

@@ -38,8 +38,9 @@ class NoLoCo(Method):
     contribution and counts the round in `unpaired`. docs/noloco.md compares the two forms:
 
     With `codec` or `quorum`, partners swap one encoded vector, and all islands commit each round in
-    a few hundred bytes. The job then has one ledger of samples, one clock and one course, and a run
-    ends with the mean of the islands' models. Use `codec="int8", quorum=1` for a new job.
+    a few hundred bytes. The job then has one ledger of samples, one clock and one set of settings,
+    and a run ends with the average of the islands' models. Use `codec="int8", quorum=1` for a new
+    job.
 
     Without them it is the paper's form, with no op of all islands. Partners swap their slow weights
     phi during the inner steps, and theta - phi after them, both in fp32. A change of members may

@@ -115,7 +115,7 @@ class Nesterov(OuterStep[Mean]):
             )
         if not info.finite:
             logger.error(
-                "the islands' mean update is not finite, so this outer step is skipped; if it "
+                "the islands' averaged update is not finite, so this outer step is skipped; if it "
                 "recurs, lower the learning rate"
             )
         out.digests, out.momentum_before = info.digests, info.momentum
@@ -204,7 +204,7 @@ class Eager(OuterStep[Mean]):
         self._mean = result.total.clone() if is_finite(result.total) else None
         if self._mean is None:
             logger.error(
-                "the islands' mean update is not finite and is discarded; if it recurs, lower "
+                "the islands' averaged update is not finite and is discarded; if it recurs, lower "
                 "the learning rate"
             )
         if self._first is None:

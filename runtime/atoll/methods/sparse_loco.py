@@ -48,11 +48,11 @@ class SparseLoCo(Method):
     All members hold the same outer state, which has no momentum. Per round, each sends its payload
     N - 1 times; a payload has 14 k / 4096 bits per parameter and 16 bytes per tensor.
 
-    The mean is taken over the members that sent a payload in the view in which the exchange
-    committed. If a member is lost, the others repeat the exchange with the same payloads. Delta is
-    measured from the last absorbed outer parameters. The residual is private: it is lost with its
-    island, and a failed exchange removes nothing from it. A joiner starts with a zero residual and
-    contributes nothing in the round in which it joins.
+    The average is taken over the members that sent a payload in the view in which the exchange
+    committed. If a member is lost, the others repeat the exchange with the same payloads. The
+    outer gradient is measured from the shared parameters that were last applied. The residual is
+    private: it is lost with its island, and a failed exchange removes nothing from it. A joiner
+    starts with a zero residual and contributes nothing in the round in which it joins.
     """
 
     residual: torch.Tensor = forwarded("rounds.exchange.residual")

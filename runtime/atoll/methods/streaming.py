@@ -43,11 +43,11 @@ class StreamingDiLoCo(Method):
 
     All members hold the same outer parameters and momentum, but their models and inner optimizers
     differ. Each sends 2 (N - 1) / N times the encoded model, spread over the round. A fragment's
-    Delta is measured from its outer parameters as of its last exchange.
+    outer gradient is measured from its outer parameters as of its last exchange.
 
-    A member lost before an op commits is missing from that fragment's mean, which is divided by the
-    weights received. Committed ops keep its part. Its samples return to the pool unless fragment
-    0's op had committed.
+    A member lost before an op commits is missing from that fragment's average, which is divided by
+    the weights received. Committed ops keep its part. Its samples return to the pool unless
+    fragment 0's op had committed.
 
     A joiner can enter at any op, and receives the outer parameters, momentum, round and data
     position. Until it has trained a whole round, it contributes nothing and takes the outer

@@ -30,7 +30,7 @@ def warnings(job: Job, choice: MethodChoice, network: Network) -> list[str]:
         messages += _density_warnings(choice, network.islands)
     if network.islands > MAX_MEMBERS:
         messages.append(
-            f"{network.islands} islands: a view holds at most {MAX_MEMBERS}; "
+            f"{network.islands} islands: a job has at most {MAX_MEMBERS}; "
             "this is what the formulas say beyond it"
         )
     return messages

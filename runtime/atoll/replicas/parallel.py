@@ -110,7 +110,7 @@ class FaultTolerantDDP(torch.nn.Module):
         self.module = model
         """The wrapped model. Use it for the state dict, for example."""
         self.weight = 1.0
-        """The weight of this replica's batch in the mean, such as its number of tokens. While
+        """The weight of this replica's batch in the average, such as its number of tokens. While
         it is 1, batches from `Session.batches` are weighted by their samples."""
         # Sharded replicas use one op per step, so that equal op numbers mean equal steps. Otherwise
         # a loss could fall between two buckets in one shard group but not in another.

@@ -95,7 +95,7 @@ class AttachedModel:
                 self._unstepped -= own
                 logger.warning(
                     "%s trains %d of the model's tensors, and %s was not given it, so it is not "
-                    "saved and its rate is not adjusted; name it in keep=",
+                    "saved and its learning rate is not adjusted; name it in keep=",
                     *(name_of(one), len(own), self._method),
                 )
 

@@ -16,6 +16,6 @@ def warn_of_measured_lines(session: MethodHost, option: str) -> None:
     if session.settings.probe and len(session.view.ids) > 2 and not session.shard:
         logger.warning(
             "%s gives the same bits only if every run has ATOLL_PROBE=0 on all islands, because "
-            "their measured lines decide who sums which numbers",
+            "the measured bandwidths decide which island sums which numbers",
             option,
         )

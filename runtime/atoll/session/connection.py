@@ -79,8 +79,8 @@ class Connection(CollectiveCalls):
 
     @property
     def view(self) -> View:
-        """The installed view of this process's shard group, with one member per island. Its epoch
-        is 0 while the session is not in a view."""
+        """The current view of this process's shard group: one member per island. Its number,
+        `epoch`, is 0 while the session is not in a view."""
         return self._client.membership().view
 
     @property
@@ -131,8 +131,8 @@ class Connection(CollectiveCalls):
         return self._raw_ops()
 
     def members_of(self, epoch: int) -> tuple[PeerId, ...]:
-        """Returns the members of one of this peer's recent views. Raises MisuseError if the epoch
-        is unknown."""
+        """Returns the members of one of this peer's recent views. Raises MisuseError if no view
+        has the number `epoch`."""
         membership = self._client.membership()
         if membership.view.epoch == epoch:
             return membership.view.ids
@@ -153,7 +153,7 @@ class Connection(CollectiveCalls):
         self._client.measure_links()
 
     def wait_for_next_view(self, epoch: int, timeout_s: float) -> None:
-        """Waits until the view's epoch differs from `epoch`. Raises DeadlineExceeded."""
+        """Waits until the view's number differs from `epoch`. Raises DeadlineExceeded."""
         self._client.wait(lambda membership: membership.view.epoch != epoch, timeout_s)
 
     def wait_for_links(self, timeout_s: float) -> bool:

@@ -88,7 +88,11 @@ class EngineCollector:
 
         membership = self._read_peers()
         view = membership.view
-        yield GaugeMetricFamily("atoll_view_epoch", "Epoch of the current view.", value=view.epoch)
+        yield GaugeMetricFamily(
+            "atoll_view_epoch",
+            "Number of the current view; it grows with each change of members.",
+            value=view.epoch,
+        )
         yield GaugeMetricFamily(
             "atoll_view_members", "Number of islands in the current view.", value=len(view.members)
         )
@@ -135,8 +139,8 @@ class EngineCollector:
         )
         pace = GaugeMetricFamily(
             "atoll_link_pace_bytes_per_second",
-            "Sending rate limit of a live link, based on its share of the measured bandwidth and "
-            "its recent throughput. 0 means unlimited.",
+            "Limit on the bytes a second that a live link sends, based on its share of the "
+            "measured bandwidth and its recent throughput. 0 means unlimited.",
             labels=["peer"],
         )
         live_links = {island_of[link.peer]: link for link in links if link.up}

@@ -96,11 +96,11 @@ class IslandMetrics:
             registry=self.registry,
         )
         self.delta_norm = Gauge(
-            "atoll_delta_norm", "Norm of this island's last Delta.", registry=self.registry
+            "atoll_delta_norm", "Norm of this island's last outer gradient.", registry=self.registry
         )
         self.agreement = Gauge(
             "atoll_delta_agreement_ratio",
-            "Cosine between this island's last Delta and the mean of all.",
+            "Cosine between this island's last outer gradient and the averaged update.",
             registry=self.registry,
         )
         self.inner = Gauge(

@@ -377,7 +377,7 @@ class Session(Connection):
 
     @property
     def line_bytes_per_s(self) -> float:
-        """The rate of the slowest link between the members; 0 until it has been measured."""
+        """The bandwidth of the slowest link between the members; 0 until it has been measured."""
         return self._client.membership().line_bytes_per_s
 
     def count(self, what: Literal["refused", "unpaired", "outliers"], why: str = "") -> None:
@@ -386,7 +386,7 @@ class Session(Connection):
         Args:
             what: "refused" if this island's contribution was dropped because its parameters were
                 not finite or differed between its processes. "unpaired" if its partner for a round
-                was lost or late. "outliers" if its Delta was far too large.
+                was lost or late. "outliers" if its outer gradient was far too large.
             why: Describes an outlier to the operators.
         """
         if what == "outliers" and self.shard == 0:

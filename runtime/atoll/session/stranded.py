@@ -87,7 +87,7 @@ class Stranding:
         if now_s - self._lost_s >= min(LOST_S, self._settings.rejoin_timeout_s or LOST_S):
             self._began_s = self._lost_s
             if not lost:
-                return "this island is outside the job's view"
+                return "this island is not a member of the job now"
             return f"no exchange can end without {' and '.join(lost)}, to which the link is lost"
         if idle_s - self._idle_s >= IDLE_S:
             self._began_s = now_s - IDLE_S

@@ -298,8 +298,8 @@ def begin_alone(restore: Callable[[], bool], *, is_late: bool) -> None:
     """Prepares this peer's state to become the job's. `is_late` means that the job has trained."""
     if not restore() and is_late:
         logger.error(
-            "no holder of the state is left and no newer checkpoint was found; continuing from "
-            "this island's own weights"
+            "no island that has the job's state is left and no newer checkpoint was found; "
+            "continuing from this island's own weights"
         )
 
 

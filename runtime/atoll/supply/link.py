@@ -41,7 +41,8 @@ _FLUSH_S = 1.0
 _FINAL = {
     grpc.StatusCode.PERMISSION_DENIED: "",
     grpc.StatusCode.INVALID_ARGUMENT: "",
-    grpc.StatusCode.UNIMPLEMENTED: "it knows no followers; start the job with this atoll",
+    grpc.StatusCode.UNIMPLEMENTED: "its release of atoll has no followers; start the job with "
+    "this release",
 }
 
 

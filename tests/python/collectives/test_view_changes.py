@@ -50,8 +50,8 @@ def test_view_bound_ops_fail_after_a_loss_and_can_be_retried(form):
         for handle in handles:
             with pytest.raises(
                 atoll.errors.ViewChanged,
-                match=r": the view changed from 3 to 2 members while it was under way; call it "
-                r"again$",
+                match=r": the membership changed from 3 to 2 members while it was under way; call "
+                r"it again$",
             ) as raised:
                 handle.wait(WAIT_S)
             assert (raised.value.before, raised.value.after) == (3, 2)
@@ -122,7 +122,9 @@ def test_an_op_started_in_different_views_fails_on_all_members(form):
     late = b.all_to_all(torch.ones(6))
     with pytest.raises(atoll.errors.ViewChanged, match="from 3 to 2 members"):
         early.wait(WAIT_S)
-    with pytest.raises(atoll.errors.ViewChanged, match=r"all-to-all.*: the view changed while"):
+    with pytest.raises(
+        atoll.errors.ViewChanged, match=r"all-to-all.*: the membership changed while"
+    ):
         late.wait(WAIT_S)
     # An explicit outdated epoch fails in the same way.
     stale = [session.all_gather(torch.ones(2), epoch=old) for session in (a, b)]

@@ -147,7 +147,7 @@ def test_a_leaving_island_departs_cleanly(start):
     b.process.stdin.close()
     assert b.process.wait(LINE_S) == 0
     a.until_epoch(2)
-    assert "in good order" in running.until(lambda line: "b left" in line)
+    assert "gracefully" in running.until(lambda line: "b left" in line)
 
 
 def test_ops_continue_while_the_coordinator_is_killed_and_restarted(start, tmp_path):

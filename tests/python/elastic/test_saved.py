@@ -157,7 +157,7 @@ def test_damaged_and_incomplete_checkpoints_are_skipped(tmp_path, caplog):
     file.write_bytes(file.read_bytes()[:-1])
     with caplog.at_level(logging.WARNING):
         assert atoll.load_layers(str(tmp_path), fresh) == STEPS - 2
-    assert f"step {STEPS - 1} is passed over" in caplog.text
+    assert f"step {STEPS - 1} is skipped" in caplog.text
     assert all_equal(flat_parameters(fresh), expected[-3])
 
 

@@ -138,7 +138,7 @@ def test_the_status_keeps_the_reason_for_a_drain():
     end = bench.status().departed["b"]
     assert (end.reason, end.message) == (
         Departure.DRAINED,
-        "it left in good order, as it was asked to: its disk is full",
+        "it left gracefully, as it was asked to: its disk is full",
     )
 
 

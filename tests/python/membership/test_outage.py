@@ -58,7 +58,7 @@ def test_an_outage_is_published_once_and_so_is_its_end():
     bench.wait(40)
     come_back(bench, "a", "b")
     began, ended = (event.message for event in bench.events if event.kind == "outage")
-    assert "its own line may be down" in began
+    assert "its own link may be down" in began
     assert ended == "the coordinator is reached again after 40 s"
 
 

@@ -82,7 +82,9 @@ def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk():
     assert summary.lost_stores == 1
     assert summary.commits > 0, "of the new job"
     lost = next(n for n, line in enumerate(trace) if "the store is lost" in line)
-    assert any("knows nothing" in line for line in trace[lost:]), "the old islands are turned away"
+    assert any("has forgotten the job" in line for line in trace[lost:]), (
+        "the old islands are turned away"
+    )
 
 
 @pytest.mark.simulation

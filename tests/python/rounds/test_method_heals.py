@@ -82,4 +82,4 @@ def test_a_delta_from_a_corrupt_anchor_is_left_out(caplog):
     assert [number for number, did in job.islands[1].contributed if not did] == [3]
     messages = [record.getMessage() for record in caplog.records]
     assert sum("its work is left out of this round" in line for line in messages) == 1
-    assert not any("mean update is not finite" in line for line in messages)
+    assert not any("averaged update is not finite" in line for line in messages)

@@ -127,7 +127,7 @@ def test_an_island_joins_between_the_two_attempts(name):
 def test_a_second_fault_removes_the_island():
     on_step = spoil(1.0, at=(4 * STEPS + 3, 7 * STEPS))
     with Job(EXACT["diloco"], rounds=9, founders=2, on_step=on_step, samples=512) as job:
-        with pytest.raises(Expelled, match=r"b: its Delta of round 7 .* round 5") as error:
+        with pytest.raises(Expelled, match=r"b: its outer gradient of round 7 .* round 5") as error:
             job.wait()
         assert error.value.final
         assert job.islands[0].method.round == 9

@@ -60,14 +60,14 @@ def no_outer_step(run):
 
 @script(says="has DIVERGED. The model is far worse", lines="the loss, and exits with 9")
 def ruinous_rate(run):
-    """The rate is far too high from the start"""
+    """The learning rate is far too high from the start"""
     model = mlp()
     return train(run, model, adamw(model, 30.0))
 
 
-@script(says=r"inner.lr is \S+ in this script, and \S+ in the job", lines="both rates")
+@script(says=r"inner.lr is \S+ in this script, and \S+ in the job", lines="both learning rates")
 def other_rate(run):
-    """One site has 100 times the rate"""
+    """One site has 100 times the learning rate"""
     model = mlp()
     return train(run, model, adamw(model, 1e-1 if run.island == "island-1" else 1e-3))
 

@@ -53,7 +53,7 @@ def by_epoch(run):
 
 @script(lines="`outer.position.fraction` in place of the step")
 def by_hand(run):
-    """A rate that the loop sets itself"""
+    """A learning rate that the loop sets itself"""
     task, model = regression(), mlp()
     run.begin(model, adamw(model))
     for step, (x, y) in enumerate(run.batches(task.train, epochs=EPOCHS)):
@@ -65,7 +65,7 @@ def by_hand(run):
 
 @script(trainer="Lightning")
 def set_in_closure(run):
-    """A rate that is set in `training_step`"""
+    """A learning rate that is set in `training_step`"""
     task, model = regression(), mlp()
 
     class Module(lightning_module(run, model)):

@@ -95,7 +95,7 @@ def recommender(run):
 
 @script()
 def scales(run):
-    """Tensors whose scales and rates differ a thousandfold"""
+    """Tensors whose scales and learning rates differ a thousandfold"""
     task, model = regression(), mlp()
     model[0].weight.data *= 1000
     model[0].register_forward_pre_hook(lambda _, x: x[0] / 1000)

@@ -74,8 +74,8 @@ def test_rates_as_people_type_them(text):
 def test_a_rate_that_is_unclear_is_refused():
     assert (parse_max_rate("None"), parse_max_rate("1MiB/s")) == (0, 2**20)
     for text, reason in [
-        ("100", "is not a rate"),
-        ("100M", "is not a rate"),
+        ("100", "is not a bandwidth"),
+        ("100M", "is not a bandwidth"),
         ("12mb/s", "write 12mbit or 12MB/s"),
         ("20kbit", "give 100kbit or more"),
     ]:

@@ -64,7 +64,7 @@ def test_the_state_source_tries_a_checkpoint_before_it_seeds(held, has_checkpoin
     confirmed = state_sync(shared)._fetch_view_state(membership(ME, 3), held, 0.0, restore)
     assert confirmed == HeldState(op_number=3, manifest=b"")
     assert shared.calls == ["restore", ("seed", 3, (ME, OTHER))]
-    assert ("no holder of the state is left" in caplog.text) == (not has_checkpoint)
+    assert ("no island that has the job's state is left" in caplog.text) == (not has_checkpoint)
 
 
 def test_a_holder_of_the_current_state_restores_nothing():

@@ -63,12 +63,12 @@ overshoots, and costs far more than a result that is this late."""
 
 
 class Auto(Method):
-    """Exchanges as often as the lines carry beside training, and chooses the other settings to
+    """Exchanges as often as the links allow beside training, and chooses the other settings to
     match.
 
     Give the inner optimizer the learning rate that data parallelism would have with the batches of
-    all islands together. All members hold the same outer state, and churn is handled as in
-    `DiLoCo`. docs/auto.md explains the choices. Assigning to `outer_lr`, `outer_momentum` or
+    all islands together. All members hold the same outer state, and joins and losses are handled as
+    in `DiLoCo`. docs/auto.md explains the choices. Assigning to `outer_lr`, `outer_momentum` or
     `codec` fixes that setting for the job.
     """
 
@@ -109,8 +109,8 @@ class Auto(Method):
                 A value up to 1 is a part of what data parallelism would send in bf16.
             steps: The run's length, if the loop does not use `Session.batches`.
             exchange_steps: Plan as if an exchange of the whole model in two bits took this many
-                steps, with the fragments of a large model, and without waiting for such a line.
-                It shows what a slow line does to the loss, and makes runs repeatable.
+                steps, with the fragments of a large model, and without waiting for such a link.
+                It shows what a slow link does to the loss, and makes runs repeatable.
             codec: "fp32" turns compression off.
             inner_gain: A factor on the inner learning rate. Weight decay and Adam's beta2 are
                 fitted to it. 1 leaves all of the optimizer's settings as they are, and chooses

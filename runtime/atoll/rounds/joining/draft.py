@@ -100,7 +100,9 @@ class Draft:
         vectors = {kind: vector[span] for kind, vector in self._vectors[block.fragment].items()}
         mean, own = self._mean_of(block, table, pieces, span), list(vectors.values())
         if mean.total.shape != own[0].shape:
-            raise ValueError(f"a mean has {len(mean.total)} elements, not {len(own[0])}")
+            raise ValueError(
+                f"an averaged update has {len(mean.total)} elements, not {len(own[0])}"
+            )
         current = {  # Zero times an unread vector's arbitrary bytes could be NaN.
             kind: torch.zeros_like(vector) if number in table.unread else vector
             for number, (kind, vector) in enumerate(vectors.items())

@@ -97,7 +97,11 @@ class Sweep:
         if not self._fetch_blocks(with_unread=True):
             return None
         if steps := len(self._replayed):
-            logger.info("replayed %d missed outer steps from %d bytes", steps, self._replayed_bytes)
+            logger.info(
+                "replayed %d missed outer steps from %d bytes of averaged updates",
+                steps,
+                self._replayed_bytes,
+            )
         return Fetched(
             manifest=manifest,
             encoded=source.encoded,

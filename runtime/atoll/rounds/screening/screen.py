@@ -165,8 +165,8 @@ class Screen:
             return
         round_ = round_of(staged.index, self._fragments)
         fault = (
-            f"its Delta of round {round_ + 1} had a norm of {exchanged.norm:.3g}, where at most "
-            f"{staged.exceeded:.3g} was plausible"
+            f"its outer gradient of round {round_ + 1} had a norm of {exchanged.norm:.3g}, where "
+            f"at most {staged.exceeded:.3g} was plausible"
         )
         logger.error("this island is left out: %s", fault)
         self._shared.session.count("outliers", fault)
