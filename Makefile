@@ -325,12 +325,12 @@ test-native: compile-native  ## C++ tests
 
 SIDE_BY_SIDE := -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder --slowest=40 --durations 30
 
-test-python: test-tools  ## Python tests, with some variants of each long matrix
+test-python: test-tools  ## Python tests without the mark full
 	@echo "==> Python tests"
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not full' $(SIDE_BY_SIDE) $(PYTEST_ARGS)
 
 .PHONY: test-full
-test-full: test-tools  ## the variants and long jobs that test-python leaves out (PYTEST_ARGS)
+test-full: test-tools  ## the costly tests and cases that test-python leaves out (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m full $(SIDE_BY_SIDE) $(PYTEST_ARGS)
 
 # It fails if no test is left, or if there was no earlier run.

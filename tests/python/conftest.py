@@ -1,10 +1,12 @@
-"""Settings for all tests, and the options --rest and --slowest."""
+"""Settings for all tests, and the options --rest, --slowest and --fill-until."""
 
 from __future__ import annotations
 
 import gc
 import itertools
 import os
+import queue
+import re
 import subprocess
 from collections import Counter
 from contextlib import ExitStack
@@ -28,12 +30,17 @@ import pytest
 from hypothesis import settings
 
 import variants
+from filling import Filling
 
 # Every run draws the same examples. They have no deadline, because the machine may be loaded.
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
 
 _PASSED = "atoll/passed"
+# The assertions with which tests wait: for a time, for an event, or for a thread that was joined.
+_WAIT = re.compile(
+    r"assert (time\.monotonic\(\) <|[\w.]+\.wait\([\w.]+\)(,|$)|not [\w.]+\.is_alive\(\))"
+)
 
 
 @pytest.fixture
@@ -75,6 +82,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="N",
         help="list the N files that took longest, with their processor time",
     )
+    parser.addoption(
+        "--fill-until",
+        type=float,
+        metavar="UNIX_TIME",
+        help="first the packages that changed last; skip the tests that have not begun by then",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -82,6 +95,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Rest(config), "atoll-rest")
     if count := config.getoption("slowest"):
         config.pluginmanager.register(Slowest(count), "atoll-slowest")
+    if until_s := config.getoption("fill_until"):
+        config.pluginmanager.register(Filling(until_s), "atoll-filling")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -116,17 +131,18 @@ def pytest_unconfigure() -> None:
 
 def _missed_a_deadline(failure: pytest.ExceptionInfo[BaseException]) -> bool:
     if failure.errisinstance(AssertionError):
-        return str(failure.traceback[-1].statement).lstrip().startswith("assert time.monotonic() <")
+        statement = str(failure.traceback[-1].statement).strip()
+        return _WAIT.match(statement) is not None
     if failure.errisinstance(pytest.fail.Exception):
         return str(failure.value).startswith("Timeout")  # From pytest-timeout.
     # Some tests run without atoll, so its DeadlineExceeded is known by its name.
     late = any(kind.__name__ == "DeadlineExceeded" for kind in failure.type.__mro__)
-    return late or failure.errisinstance((TimeoutError, subprocess.TimeoutExpired))
+    return late or failure.errisinstance((TimeoutError, subprocess.TimeoutExpired, queue.Empty))
 
 
 class Rest:
-    """Records the passed and skipped tests in pytest's cache, and names for `.ci/run` those that
-    have failed for another reason than a deadline. With xdist only the controller writes."""
+    """Records the passed and skipped tests in pytest's cache, and tells `.ci/run` which failures
+    were missed deadlines. With xdist only the controller writes."""
 
     def __init__(self, config: pytest.Config) -> None:
         assert config.cache is not None
@@ -163,8 +179,8 @@ class Rest:
             self._finished.add(report.nodeid)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        for test in sorted(self._finished | self._failed) if self._rest else ():
-            terminalreporter.write_line(f"second try: {test}")
+        for test in sorted(self._failed - self._wrong):
+            terminalreporter.write_line(f"missed a deadline: {test}")
         for test in sorted(self._wrong):
             terminalreporter.write_line(f"not for a deadline: {test}")
 

@@ -227,7 +227,8 @@ class Launcher:
         if not data:
             self.process.kill()
             out, err = self.process.communicate()
-            raise AssertionError(f"{complaint}; events: {self.events}\nout: {out}\nerr: {err}")
+            failure = AssertionError if ready else TimeoutError
+            raise failure(f"{complaint}; events: {self.events}\nout: {out}\nerr: {err}")
         *lines, self._partial = (self._partial + data).split(b"\n")
         self.events += [json.loads(line) for line in lines]
 

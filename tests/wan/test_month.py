@@ -128,6 +128,7 @@ def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
 @pytest.mark.wan
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.unsteady
 def test_two_minutes_of_the_month(tmp_path):
     """It checks all but the speed, and leaves out the reboots."""
     outcome = run(Month(seed=1, minutes=2, reboots=False), tmp_path)

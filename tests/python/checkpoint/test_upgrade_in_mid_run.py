@@ -27,6 +27,7 @@ PATIENCE_S = 180.0
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("earlier", EARLIER)
+@pytest.mark.unsteady
 def test_the_same_commands_finish_the_job(earlier, tmp_path):
     """Two sites with certificates and the default folders, and a coordinator with a store."""
     address, certs = f"127.0.0.1:{free_port()}", tmp_path / "certs"

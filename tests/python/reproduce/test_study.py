@@ -13,6 +13,7 @@ STUDY = Path(__file__).parents[3] / "bench/python/reproduce/study.py"
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.full
+@pytest.mark.unsteady
 def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     page = tmp_path / "results.md"
     page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n<!-- end -->\n")

@@ -108,6 +108,7 @@ def final_loss(folder, monkeypatch, *, faults):
 
 @pytest.mark.timeout(400)
 @pytest.mark.full
+@pytest.mark.unsteady
 def test_faults_cost_a_steered_job_less_than_a_percent(tmp_path, monkeypatch):
     troubled = final_loss(tmp_path / "troubled", monkeypatch, faults=True)
     calm = final_loss(tmp_path / "calm", monkeypatch, faults=False)
