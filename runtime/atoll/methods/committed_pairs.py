@@ -340,14 +340,9 @@ class CommittedPairs(Exchange[Move]):
         note = staged.note(_Says.CONTRIBUTES * (staged.weight > 0))
         options: dict[str, Any] = {"weight": float(counts), "note": note, "memo": staged.memo}
         try:
-            if own.is_cuda:
-                outcome = AcceleratorMean(
-                    shared.session, own.numel(), codec=None, plan="auto", channel=shared.channel
-                ).mean(own, mean, **options)
-            else:
-                outcome = shared.session.all_reduce(
-                    own, mean, op="avg", channel=shared.channel, **options
-                ).wait()
+            outcome = AcceleratorMean(
+                shared.session, own.numel(), codec=None, plan="auto", channel=shared.channel
+            ).mean(own, mean, **options)
         finally:
             self._models = self._next_models = _Models.APART
         exchanged, says = self._read(outcome)

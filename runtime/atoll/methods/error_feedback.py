@@ -11,8 +11,8 @@ h. Plain EF needs no reset, which makes it the default for changing groups.
     EF21       sends c = C(g - h)              h' = h + c                (arXiv 2106.05203)
     EControl   sends c = C(eta * e + g - h)    h' = h + c,  e' = e + g - h - c
 
-`Feedback` and `Residual` hold one island's state. That state changes only in `delivered`, so a
-failed exchange has no effect.
+`Feedback` holds one island's state for an all-gather, and `Residual` for an all-reduce. That state
+changes only after an exchange has committed, so a failed one has no effect.
 
 Thread: whichever runs the exchange; one at a time.
 """
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Literal
 
 from atoll.accelerator.bus import slabs
 from atoll.accelerator.host_memory import pinned
-from atoll.vectors import passes, unchanged
+from atoll.vectors import passes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from atoll.methods.allocation import Layered
+    from atoll.rounds.device_mean import AcceleratorMean
 
 
 Kind = Literal["ef", "ef21", "econtrol"]
@@ -102,11 +103,9 @@ class Residual:
     C is the collective's codec, applied to weight * x in the same blocks as the collective does.
     """
 
-    covers_mean = False
-    """Whether e also takes the rounding of the mean (arXiv 1905.05957). The message is then
-    e + Delta itself, and `AcceleratorMean.rounding` gives the next e."""
     keeps_unchanged = False
-    """Whether a number whose Delta is 0 is sent as 0 (`atoll.vectors.unchanged`)."""
+    """Whether a number whose Delta is 0 is sent as 0. Its residual then waits for a change."""
+    covers_mean = False
 
     def __init__(
         self, numel: int, codec: str, device: torch.device | None = None, *, pin: bool = False
@@ -121,32 +120,66 @@ class Residual:
         self.codec = codec
         self._next_e = self.e.new_empty(0)  # only `fed` needs it
 
-    def fed(
-        self, delta: torch.Tensor, weight: float, *, out: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        """Returns the message m = C(e + Delta), in `out` (which may be `delta`) or a new tensor.
+    def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
+        """Turns a slab of Delta into the message m = C(e + Delta), in place. `e` is that slab of
+        the residual, on the same device.
 
         The collective encodes m again. That is exact with fp4, nearly exact with int8, and within a
-        few percent of the largest element with two_bit. Call `delivered` if the exchange commits.
+        few percent of the largest element with two_bit.
         """
-        import torch
+        self._feed_back(delta, e, delta.new_empty(delta.shape), weight)
 
-        if out is None:
-            out = torch.empty_like(delta)
-        if self.covers_mean and not self.keeps_unchanged:
-            return torch.add(delta, self.e, out=out)
-        if self.covers_mean:
-            for slab in slabs(delta.numel(), on_host=not delta.is_cuda):
-                unchanged.add_residual(out[slab].copy_(delta[slab]), self.e[slab])
-            return out
+    def left(
+        self, delta: Tensor, e: Tensor, weight: float, mean: AcceleratorMean, span: slice
+    ) -> Tensor:
+        """Returns the next residual of the elements `span`, once `mean` has committed their
+        message. It uses up `delta` and `e`, which are as for `feed`."""
+        return self._feed_back(delta, e, delta.new_empty(delta.shape), weight)
+
+    def fed(self, delta: Tensor, weight: float, *, out: Tensor | None = None) -> Tensor:
+        """Returns the message for a whole Delta, in `out` (which may be `delta`) or a new tensor.
+        Call `delivered` if the exchange commits."""
+        out = delta.clone() if out is None else out.copy_(delta)
         if not self._next_e.numel():
-            self._next_e = torch.empty_like(self.e)
-        feed_back = unchanged.feed_back if self.keeps_unchanged else passes.feed_back
+            self._next_e = self.e.new_empty(self.e.shape)
         for slab in slabs(delta.numel()):
-            vectors = delta[slab], self.e[slab], out[slab], self._next_e[slab]
-            feed_back(*vectors, codec=self.codec, weight=weight)
+            self._feed_back(out[slab], self.e[slab], self._next_e[slab], weight)
         return out
 
     def delivered(self) -> None:
-        """Adopts the new residual after the exchange has committed."""
+        """Adopts the residual that `fed` has computed."""
         self.e, self._next_e = self._next_e, self.e
+
+    def _feed_back(self, delta: Tensor, e: Tensor, left: Tensor, weight: float) -> Tensor:
+        import torch
+
+        feed_back = partial(passes.feed_back, codec=self.codec, weight=weight)
+        if not self.keeps_unchanged:
+            feed_back(delta, e, delta, left)
+            return left
+        is_unchanged = delta == 0
+        feed_back(delta, left.copy_(e).masked_fill_(is_unchanged, 0), delta, left, ternary=True)
+        return torch.where(is_unchanged, e, left, out=left)
+
+
+class MeanResidual(Residual):
+    """`Auto`'s residual, which also takes the rounding of the mean (arXiv 1905.05957). Two bits
+    clip the mean's largest numbers, on which the islands agree most.
+
+    The message is e + Delta itself, and the next e is what the op's two roundings have dropped. It
+    works only in slabs.
+    """
+
+    covers_mean = True
+
+    def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
+        is_unchanged = delta == 0 if self.keeps_unchanged else None
+        delta += e
+        if is_unchanged is not None:
+            delta.masked_fill_(is_unchanged, 0)
+
+    def left(
+        self, delta: Tensor, e: Tensor, weight: float, mean: AcceleratorMean, span: slice
+    ) -> Tensor:
+        self.feed(delta, e, weight)
+        return mean.rounding(span, delta, e)

@@ -1,4 +1,4 @@
-"""An averaging all-reduce for vectors on an accelerator.
+"""An averaging all-reduce for vectors on an accelerator or the host.
 
 Only encoded bytes cross the bus and the network. The accelerator encodes this member's
 contribution, sums the piece that this member owns, and decodes the result. Members without an
@@ -6,7 +6,8 @@ accelerator take part in the same op, and all get the same bits. If the accelera
 for the codec, or there is no codec, the vector is copied to the host and reduced there.
 
 Contribution and result pass slab by slab (`put`, `reduce`, `read`), so neither need exist whole.
-It also works on the host, for callers that need to know what the `rounding` has dropped.
+The host may take the accelerator's place. What `Auto` sends beyond its Delta (`lead`), and what it
+keeps for later (`rounding`), is decided in this file alone.
 
 A fragment's exact numbers take the place of some blocks in front of its encoding. The op only moves
 bytes, and the host sums those.
@@ -17,7 +18,7 @@ Thread: whichever runs the exchange; one at a time.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator.bus import Bus, slabs
 from atoll.accelerator.host_memory import pinned
@@ -61,7 +62,7 @@ class AcceleratorMean:
         """`numel` is the longest vector's size, `ternary` is that of `encoded.encode`, and `exact`
         is by fragment. See `Session.all_reduce` for the rest."""
         self._session, self._numel, self._channel = session, numel, channel
-        self.codec, self._plan = codec or "fp32", plan
+        self.codec, self.plan = codec or "fp32", plan
         self.is_encoded = codec in encoded.CODECS and plan in ("auto", "direct")
         self._ternary, self._exact = ternary, exact if self.is_encoded else ()
         self.fragment = 0
@@ -74,7 +75,7 @@ class AcceleratorMean:
         self.rounds_alone = False
         """Whether a lone member's result is rounded to the codec, too."""
         self.is_own = False
-        """Whether the last result is a lone member's unrounded vector, and not in `received`."""
+        """Whether the last result is not in `received`, like a lone member's unrounded vector."""
         self._on_host: list[torch.Tensor] = []
         self._fronts: list[torch.Tensor] = []  # the same, with room for exact numbers in front
         self._uploads: dict[int, Callable[[], None]] = {}  # by their slab's first element
@@ -85,6 +86,22 @@ class AcceleratorMean:
         self, own: torch.Tensor, total: torch.Tensor, *, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
         """Writes the weighted mean of the members' `own` to `total`, and waits for the commit."""
+        import torch
+
+        if own.is_cuda or self._ternary:
+            return self.mean_by_slabs(own, total, weight=weight, note=note, memo=memo)
+        outcome = self._in_core(own, total, weight=weight, note=note, memo=memo)
+        self.is_own = outcome.members > 1 or self.codec == "fp32" or not self.rounds_alone
+        if not self.is_own:
+            self.received = total.new_empty(self._bytes(len(total)), dtype=torch.uint8)
+            encoded.encode(self.codec, total, self.received)
+            encoded.decode(self.codec, self.received, total)
+        return outcome
+
+    def mean_by_slabs(
+        self, own: torch.Tensor, total: torch.Tensor, *, weight: float, note: int, memo: bytes
+    ) -> _core.Outcome:
+        """Works like `mean`, for vectors that the core cannot read or encode by itself."""
         self.open(own.device)
         parts = slabs(own.numel(), on_host=not own.is_cuda)
         for slab in parts if weight > 0 else ():
@@ -141,17 +158,7 @@ class AcceleratorMean:
         self._bus.drain()
         self._uploads, self._weight = {}, weight
         if not self.is_encoded:
-            return self._session.all_reduce(
-                sent,
-                self.received,
-                op="avg",
-                weight=weight,
-                codec=None if self.codec == "fp32" else self.codec,
-                plan=self._plan,
-                note=note,
-                memo=memo,
-                channel=self._channel,
-            ).wait()
+            return self._in_core(sent, self.received, weight=weight, note=note, memo=memo)
         if exact is not None and weight > 0:
             self._exact_part(0)[: exact.count].mul_(weight)
             self._exact_part(0)[exact.count :].zero_()
@@ -243,6 +250,12 @@ class AcceleratorMean:
             own += waiting
         return own.nan_to_num_(0, 0, 0)  # A mean that has overflowed is discarded.
 
+    def _in_core(self, own: torch.Tensor, total: torch.Tensor, **op: Any) -> _core.Outcome:
+        codec = None if self.codec == "fp32" else self.codec
+        return self._session.all_reduce(
+            own, total, op="avg", codec=codec, plan=self.plan, channel=self._channel, **op
+        ).wait()
+
     def _sum(self, piece: Piece, own: Read) -> None:
         """Encodes the mean of a piece's contributions into its room."""
         self._pieces = [one for one in self._pieces if one.core.run == piece.core.run]
@@ -332,11 +345,12 @@ class AcceleratorMean:
 
     def _wire(self, span: slice) -> slice:
         """Locates some elements in the staging buffers."""
+        return slice(self._bytes(span.start), self._bytes(span.stop)) if self.is_encoded else span
+
+    def _bytes(self, numel: int) -> int:
         from atoll import _core
 
-        if not self.is_encoded:
-            return span
-        return slice(*(_core.encoded_bytes(self.codec, at) for at in (span.start, span.stop)))
+        return _core.encoded_bytes(self.codec, numel)
 
 
 def _divide(sums: torch.Tensor, weight: float) -> None:

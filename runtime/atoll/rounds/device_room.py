@@ -51,9 +51,8 @@ class DeviceRoom:
         self._steps = 0
         siblings = -(-session.shards // session.sibling.processes)
         self._pending_bytes = each * shared.layout.numel * siblings
-        device = shared.device if shared.residence is None else shared.residence.device
         self._peak: StepPeak | None = None
-        if device is not None and device.type == "cuda":
+        if (device := shared.device) is not None and device.type == "cuda":
             self._peak = StepPeak(device, shared.layout.trained.values(), inner)
 
     def after_step(self) -> None:
@@ -62,8 +61,8 @@ class DeviceRoom:
         if residence is not None:
             if self._steps == _TELLING_STEP:
                 # Of several fragments only those in flight are needed, and they have time to come.
-                if len(self._shared.layout.fragments) == 1:
-                    residence.is_allowed = self._fits(residence.device)
+                if device is not None and len(self._shared.layout.fragments) == 1:
+                    residence.is_allowed = self._fits(device)
                 self._stop_watching()
         elif device is None or self._has_exchanged():
             self._stop_watching()

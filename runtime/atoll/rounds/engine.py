@@ -2,9 +2,9 @@
 
     step          counts an inner step
     advance       asks the schedule which of the following are due, and does them
-    stage         computes Delta = theta - model for one fragment
+    stage         captures one fragment of the model, for Delta = theta - model
     launch        hands it to `combine`, in the exchange thread if training goes on meanwhile
-    combine       sends Delta, receives the mean, and takes the outer step into a spare buffer
+    combine       checks and sends Delta, and takes the outer step into a spare buffer
     absorb        makes that buffer the shared state, and writes it to the model
     begin_round   moves on to the island's next data share and the round's settings
 
@@ -246,13 +246,13 @@ class Rounds:
             staged.weight = weight
             staged.anchor = anchor or shared.state.current[staged.fragment]
             staged.lease = shared.state.lend()
-            if staged.slabs is not None:
+            if staged.slabs is None:
+                staged.ready = self.exchange.take_delta(staged, staged.anchor.theta)
+            else:
                 part = shared.layout.fragments[staged.fragment]
-                model = part.values(shared.scratch.take, may_change=not self.schedule.awaits_op())
+                may_change, is_apart = not self.schedule.awaits_op(), shared.is_apart_from_model
+                model = part.values(shared.scratch.take, may_change=may_change, to_host=is_apart)
                 staged.slabs.stage(model, staged.anchor)
-            # Slabs must not wait here for the write-back of a theta that they do not read.
-            theta = staged.anchor.theta if staged.slabs is None else staged.delta
-            staged.ready = self.exchange.take_delta(staged, theta)
         if closes_round:
             self.books.contribute(staged, rates, running=self.running)
         self.schedule.merge.on_stage(shared, staged)
@@ -279,7 +279,8 @@ class Rounds:
         began_s, state = time.monotonic(), self.shared.state
         self.exchange.adjust(staged.changed)
         self.outer_step.adjust(staged.changed)
-        checked = self.guard.check(staged, self.screen.measure)
+        delta = self.exchange.finish_delta(staged)  # In slabs, this computes and encodes it.
+        checked = self.guard.check(staged, delta, self.screen.measure)
         with self.shared.needing_line(is_tight=self.pilot.overlaps_tightly):
             sample = self.screen.before_exchange(staged, checked.square)
             exchanged, result = self.exchange.run(staged, checked.vote)  # to the wire and back

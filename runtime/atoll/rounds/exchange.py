@@ -50,7 +50,7 @@ class Exchange(Adjustable, ABC, Generic[Result]):
             return exchanged, Mean(total=mean, weight=outcome.total_weight)
 
     For each op the engine calls `prepare`, `delta_buffer`, `take_delta` (unless the weight is 0),
-    `run`, `after_outer_step` and `publish`, in this order.
+    `finish_delta`, `run`, `after_outer_step` and `publish`, in this order.
     """
 
     kinds: tuple[str, ...] = ()
@@ -58,7 +58,9 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     own_bytes = 0.0
     """The bytes per parameter that it needs in addition to the shared state and Delta."""
     works_in_slabs = False
-    """Whether it accepts a Delta that exists only in `Staged.slabs`."""
+    """Whether it accepts a Delta that exists only in `Staged.slabs`, on an accelerator."""
+    needs_slabs = False
+    """Whether it accepts no other, so that the host works in slabs too."""
     is_collective = True
     """Whether all members commit every op."""
     has_own_state = False
@@ -143,6 +145,10 @@ class Exchange(Adjustable, ABC, Generic[Result]):
         """Starts computing `staged.delta` = theta - model. Returns a function that waits for it."""
         return self.shared.layout.fragments[staged.fragment].subtract_from(theta, staged.delta)
 
+    def finish_delta(self, staged: Staged) -> DeltaInfo:
+        """Completes and hashes Delta, in the thread that runs the exchange."""
+        return staged.ready()
+
     def read_delta(self, staged: Staged, select: Select) -> torch.Tensor:
         """Returns some elements of Delta, without anything that `take_delta` has added."""
         return select(staged.delta)
@@ -150,6 +156,7 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     def after_outer_step(self, staged: Staged, exchanged: Exchanged) -> None:
         """Recycles Delta's buffer, which the outer step no longer needs."""
         if staged.slabs is not None:
+            exchanged.products = staged.slabs.products
             staged.slabs.end()
         elif "momentum" not in staged.spare.tensors:
             self._free[staged.fragment].append(staged.delta)

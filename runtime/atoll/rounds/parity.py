@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from atoll.rounds.shared import SharedOuter
     from atoll.state.parity import Vote
     from atoll.state.transfer import Fetched
-    from atoll.vectors.passes import Digests
+    from atoll.vectors.passes import DeltaInfo, Digests
 
 logger = logging.getLogger(__name__)
 
@@ -75,14 +75,14 @@ class Guard:
         self._refused = self._healed = ""
 
     def check(
-        self, staged: Staged, measure: Callable[[Staged], float] = lambda _: 0.0
+        self, staged: Staged, info: DeltaInfo, measure: Callable[[Staged], float]
     ) -> CheckResult:
-        """Waits for Delta, and withdraws it from the op if it or the state is invalid.
+        """Withdraws Delta from the op if `info` shows that it or the state is invalid.
 
         `measure` returns the squared norm of this process's Delta, which the same vote adds up.
         """
         state, island = self._shared.state, self._shared.island
-        round_, info = round_of(staged.index, len(state.current)), staged.ready()
+        round_ = round_of(staged.index, len(state.current))
         is_current = staged.anchor is state.current[staged.fragment]
         digests = info.theta if is_current else ()
         if staged.slabs is not None and not is_current:

@@ -76,6 +76,7 @@ class ExchangeState(Replayable, Protocol):
     own_bytes: float
     is_collective: bool
     works_in_slabs: bool
+    needs_slabs: bool
     why_on_host: str
 
     def values(self) -> dict[str, Any]: ...
@@ -110,7 +111,7 @@ class SharedOuter(JobState):
         division = Division(session, self.island)
         layout = Layout(model, schedule.split, division)
         kinds = (*step.kinds, *exchange.kinds)
-        in_slabs = exchange.works_in_slabs and step.works_in_slabs
+        in_slabs = exchange.needs_slabs or (exchange.works_in_slabs and step.works_in_slabs)
         self.device = device_for(
             device,
             layout,
@@ -120,7 +121,8 @@ class SharedOuter(JobState):
             in_slabs=in_slabs,
         )
         """The accelerator that computes with the state, or None for the host."""
-        self.residence = Residence(self.device) if in_slabs and self.device else None
+        has_slabs = exchange.needs_slabs or (in_slabs and self.device is not None)
+        self.residence = Residence(self.device) if has_slabs else None
         """Set if rounds run slab by slab (`atoll.rounds.slabs`)."""
         self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
         self.layout, self.fragments = layout, len(layout.fragments)
@@ -176,6 +178,11 @@ class SharedOuter(JobState):
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
         return list(zip(self.layout.fragments, self.state.current, strict=True))
+
+    @property
+    def is_apart_from_model(self) -> bool:
+        """Whether the host computes for a model on an accelerator."""
+        return self.device is None and not self.layout.on_host
 
     def empty(self, numel: int) -> torch.Tensor:
         """Allocates an fp32 vector where exchanges and outer steps compute."""

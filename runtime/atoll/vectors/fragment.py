@@ -93,7 +93,7 @@ class Fragment:
     @property
     def _copy(self) -> DeviceCopy:
         """Copies between the parameters' accelerator and vectors on the host. Its buffer pays
-        only if every exchange uses it, so nothing but `subtract_from` makes it."""
+        only if every exchange uses it, so only the reads for a Delta make it."""
         if self._copies is None:
             assert self.device is not None  # a fragment without parameters counts as on the host
             self._copies = DeviceCopy(self.numel, self.device)
@@ -139,17 +139,22 @@ class Fragment:
             else:
                 self._copy.to_host(self._views, self._locals(), flat)()
 
-    def values(self, allocate: Callable[[int], torch.Tensor], *, may_change: bool) -> ModelValues:
+    def values(
+        self, allocate: Callable[[int], torch.Tensor], *, may_change: bool, to_host: bool = False
+    ) -> ModelValues:
         """Returns what `subtract_from` would subtract now. If the model `may_change` while that is
-        in use, it is copied into a vector from `allocate`, on its own device."""
+        in use, or must go `to_host`, it is copied into a vector from `allocate`."""
         import torch
 
         locals_, copy = self._locals(), None
         precisions = [x.dtype if self._remainders is None else torch.float32 for x in locals_]
-        if locals_ and (may_change or not all(local.is_contiguous() for local in locals_)):
+        remainders = [one.contiguous() for one in self._remainders or ()]
+        if to_host and not self.on_host:
+            self._copy.to_host(self._views, locals_, copy := allocate(self.numel))()
+            locals_, remainders = self._views(copy), [one.cpu() for one in remainders]
+        elif locals_ and (may_change or not all(local.is_contiguous() for local in locals_)):
             torch._foreach_copy_(views := self._views(copy := allocate(self.numel)), locals_)
             locals_ = views
-        remainders = [one.contiguous() for one in self._remainders or ()]
         return ModelValues(
             parameters=self._placements(locals_, precisions),
             remainders=self._placements(remainders) if remainders else (),

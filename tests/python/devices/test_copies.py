@@ -51,5 +51,5 @@ def test_a_mean_returns_with_no_copy_queued(
     own, total = torch.ones(512), torch.zeros(512)
     with atoll.join({"metrics_port": -1}) as session:
         reducer = mean.AcceleratorMean(session, 512, codec=codec, plan="auto", channel=1)
-        reducer.mean(own, total, weight=1.0, note=0, memo=b"")
+        reducer.mean_by_slabs(own, total, weight=1.0, note=0, memo=b"")
     assert torch.equal(drained[-1], own)

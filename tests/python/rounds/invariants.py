@@ -33,7 +33,7 @@ heard of."""
 PARTS = ("exchange", "outer_step", "schedule", "ops", "guard", "shared")
 OUTLASTS_AN_OUTAGE = (
     # Memory that each op writes before it reads.
-    r"exchange\.(_swap|_on_accelerator|_free|_sent|_gathered|_next_residual|exact)$",
+    r"exchange\.(_swap|_mean|_free|_sent|_gathered|_next_residual|exact)$",
     r"\._next_e$",
     r"shared\.(scratch|_any_theta)$",
     # Settings, which each op takes from the job's course.

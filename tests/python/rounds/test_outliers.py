@@ -167,8 +167,8 @@ def test_norm_and_agreement_are_reported():
 
 def test_long_vectors_are_measured_whole_and_compared_by_a_sample():
     a, noise = torch.randn(2, 3_000_001, generator=torch.Generator().manual_seed(0))
-    dot, aa, bb = norms.products(norms.sample_of(a), norms.sample_of(a + noise))
-    assert dot / math.sqrt(aa * bb) == pytest.approx(0.5**0.5, abs=0.01)
+    dot, lengths = norms.products(norms.sample_of(a), norms.sample_of(a + noise))
+    assert dot / lengths == pytest.approx(0.5**0.5, abs=0.01)
     a[-1] = 1e4
     assert norms.norm_of(a) == pytest.approx(float(a.double().norm()), rel=1e-4)
 

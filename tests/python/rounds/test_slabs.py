@@ -16,7 +16,6 @@ import atoll
 from atoll.accelerator import bus
 from atoll.rounds import device_room, state_buffer
 from atoll.rounds.slabs import sample
-from atoll.vectors import encoded
 
 pytestmark = pytest.mark.processes
 
@@ -51,17 +50,23 @@ def mixed_model():
 
 
 def both_ways(kind, options, founders=2, **more):
-    """Runs a job with whole vectors and in slabs, compares all bits, and returns the second."""
+    """Runs a job with whole vectors and in slabs, compares all bits, and returns the second. For
+    `Auto`, a whole vector is one slab on the host."""
     results = []
     for in_slabs in (False, True):
         with pytest.MonkeyPatch.context() as patch:
             if not in_slabs:
                 never = property(lambda _: False, lambda *_: None)
                 patch.setattr("atoll.methods.outer.Nesterov.works_in_slabs", never)
-            device = DEVICE if in_slabs or DEVICE.type == "cuda" else None
+                patch.setattr(bus, "_CACHED_SLAB", 1 << 25)
+                patch.setattr(bus, "SLAB", 1 << 25)
+            device = DEVICE if in_slabs or (DEVICE.type == "cuda" and kind != "Auto") else None
+            patch.setattr("atoll.rounds.shared.device_for", lambda *_, to=device, **__: to)
             make = method(kind, sync_every=3, outer_device=device, **options)
             job = run_job(make, rounds=4, founders=founders, settings={"probe": False}, **more)
-        assert (job.islands[0].method.rounds.shared.residence is not None) == in_slabs
+        assert (job.islands[0].method.rounds.shared.residence is not None) == (
+            in_slabs or kind == "Auto"
+        )
         assert not job.unequal()
         assert not any(island.healed for island in job.islands)
         results.append([tensor for island in job.islands for tensor in tensors_of(island)])
@@ -136,14 +141,20 @@ def test_a_round_does_not_wait_for_its_write_back_but_its_checkpoint_does(monkey
     assert torch.equal(*(model.embedding.weight for model in models))
 
 
-def test_slabs_and_encodings_give_the_same_sample(monkeypatch):
+def test_the_sample_does_not_depend_on_the_slabs(monkeypatch):
     monkeypatch.setattr(sample, "_BLOCKS", 100)
-    x, wire = torch.randn(600_100), torch.empty(609_480, dtype=torch.uint8)
-    encoded.encode("int8", x, wire)
-    encoded.decode("int8", wire, x)
+    x = torch.randn(600_100)
     own = torch.cat([sample.sample_of(x[slab], slab.start, len(x)) for slab in bus.slabs(len(x))])
     assert len(own) == 102 * 256
-    assert torch.equal(sample.decoded_sample("int8", wire, len(x), torch.empty_like(own)), own)
+    assert torch.equal(sample.sample_of(x, 0, len(x)), own)
+
+
+def test_the_agreement_counts_the_numbers_that_travel_exactly():
+    make = method("Auto", sync_every=3, codec="two_bit", delay_steps=0, inner_gain=1)
+    job = run_job(make, rounds=2, founders=2, model=lambda: Model(4).to(DEVICE))
+    rounds = job.islands[0].method.rounds
+    assert rounds.exchange.exact[0].count == rounds.shared.layout.numel
+    assert rounds.screen.agreement > 0.5
 
 
 def moved_by_auto(draw, rounds, **options):

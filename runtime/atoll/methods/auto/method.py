@@ -25,7 +25,7 @@ from atoll.methods.auto.fragments import MOST, fragments_of
 from atoll.methods.auto.logbook import Logbook
 from atoll.methods.auto.pilot import AutoPilot
 from atoll.methods.auto.policy import AutoPolicy
-from atoll.methods.error_feedback import Residual
+from atoll.methods.error_feedback import MeanResidual, Residual
 from atoll.methods.method import Method, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.model.optimizer_kinds import kind_of
@@ -193,16 +193,10 @@ class Auto(Method):
         self._logbook.after_step()
 
 
-class _WholeResidual(Residual):
-    """Two bits clip the largest numbers of the mean, on which the islands agree most."""
-
-    covers_mean = True
-
-
 class _CoarseFeedback(AllReduce):
     """Uses error feedback only while the codec has two bits, so that the codec may change."""
 
-    residual_type = _WholeResidual
+    residual_type, needs_slabs = MeanResidual, True
     spares_small_tensors = True
     # int8 also rounds a hundredth of a mean to 0. Coarser codecs would hold too many numbers.
     exact_zeros = frozenset({"fp32", "bf16", "fp16", "int8", "two_bit"})

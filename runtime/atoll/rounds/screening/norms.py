@@ -5,6 +5,7 @@ The results may differ in the last bits between machines. Only their owner compu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from operator import itemgetter
 
@@ -39,6 +40,7 @@ def sample_of(vector: torch.Tensor) -> torch.Tensor:
     return vector if stride <= _RUN else vector.unfold(0, _RUN, stride)
 
 
-def products(a: torch.Tensor, b: torch.Tensor) -> list[float]:
-    """Returns a . b, a . a and b . b."""
-    return torch.stack([(a * b).sum(), (a * a).sum(), (b * b).sum()]).tolist()
+def products(a: torch.Tensor, b: torch.Tensor) -> tuple[float, float]:
+    """Returns a . b and |a| |b|. Summed over processes, their cosines count by their lengths."""
+    dot, ours, theirs = torch.stack([(a * b).sum(), (a * a).sum(), (b * b).sum()]).tolist()
+    return dot, math.sqrt(ours * theirs)

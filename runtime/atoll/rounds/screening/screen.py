@@ -94,7 +94,7 @@ class Screen:
 
     def before_exchange(self, staged: Staged, square: float) -> torch.Tensor | None:
         """Adds Delta's size to the memo, given the island's sum of `measure`. Returns a sample of
-        Delta, if there is one."""
+        Delta, if there is one. It is empty in slabs, which keep their own."""
         history, sample = self._histories[staged.fragment], None
         history.recall(self._shared.peaks[staged.fragment])
         if staged.index == self._forfeited:
@@ -102,7 +102,8 @@ class Screen:
         for each in self._histories if staged.is_sparse() else ():
             each.note_sparse()
         if staged.weight > 0:
-            sample, steps = self._sample(staged), len(staged.steps)
+            sample = self._exchange.read_delta(staged, norms.sample_of).clone()
+            steps = len(staged.steps)
             full = staged.reach * steps * self.stride * self._is_normalized
             size = history.size_of(math.sqrt(square), steps, staged.reach, full)
         else:
@@ -127,11 +128,6 @@ class Screen:
             return staged.slabs.square
         return norms.square_of(partial(self._exchange.read_delta, staged), staged.delta)
 
-    def _sample(self, staged: Staged) -> torch.Tensor:
-        if staged.slabs is not None:
-            return staged.slabs.sample
-        return self._exchange.read_delta(staged, norms.sample_of).clone()
-
     def _is_clean(self, staged: Staged, exchanged: Exchanged) -> bool:
         """Discards all contributions and returns False if a custom exchange let an outlier in."""
         if not (sizes := sizes_in(exchanged.memos)):
@@ -146,12 +142,9 @@ class Screen:
     def _products(self, own: torch.Tensor, result: object) -> tuple[float, float]:
         parts = [result.total] if isinstance(result, Mean) else getattr(result, "deltas", ())
         samples = [norms.sample_of(part).to(own.device) for part in parts]
-        if isinstance(result, Mean) and result.slabs is not None:
-            samples = [result.slabs.sample_of_mean()]
-        if not samples or samples[0].shape != own.shape:
+        if not (samples and own.numel()) or samples[0].shape != own.shape:
             return 0.0, 0.0
-        dot, ours, theirs = norms.products(own, sum(samples[1:], samples[0]))
-        return dot, math.sqrt(ours * theirs)  # The processes' cosines count by their lengths.
+        return norms.products(own, sum(samples[1:], samples[0]))
 
     # --- afterwards -------------------------------------------------------------------------------
 

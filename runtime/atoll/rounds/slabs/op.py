@@ -1,4 +1,4 @@
-"""One exchange and its outer step, slab by slab on an accelerator.
+"""One exchange and its outer step, slab by slab, with the same code on every device.
 
     measure     Delta = theta - model;  message = C(e + Delta);  encode and send to the host
     reduce      the message again, for the elements that this member sums
@@ -6,7 +6,7 @@
 
 A *resident* state stays on the accelerator and is stepped in place. If the step is discarded, the
 old version is still at its home. Otherwise the state is *paged*: each slab comes from the host and
-goes back there.
+goes back there. If the host is the device, it is always paged, in slabs that fit a cache.
 
 Thread: `stage`, `keep_model` and `launch` belong to the engine's caller, the rest to the exchange.
 """
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Protocol
 
 from atoll.accelerator import host_memory
 from atoll.accelerator.bus import slabs
-from atoll.rounds.slabs.sample import decoded_sample, sample_of
+from atoll.rounds.slabs.sample import sample_of
 from atoll.rounds.slabs.sweep import Sweep
-from atoll.vectors import passes, unchanged
+from atoll.vectors import passes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,19 +36,29 @@ _BEFORE = "momentum before"
 
 
 class Feedback(Protocol):
-    """Error feedback: the residual, fp32 [numel] on either side of the bus, and its codec."""
+    """A `methods.error_feedback.Residual`. Its `e` may be on either side of the bus."""
 
     e: torch.Tensor
-    codec: str
     covers_mean: bool
     keeps_unchanged: bool
+
+    def feed(self, delta: torch.Tensor, e: torch.Tensor, weight: float) -> None: ...
+    def left(
+        self,
+        delta: torch.Tensor,
+        e: torch.Tensor,
+        weight: float,
+        mean: AcceleratorMean,
+        span: slice,
+    ) -> torch.Tensor: ...
 
 
 @dataclass(slots=True, eq=False)
 class Residence:
     """The accelerator's copy of a state with one fragment, once `is_allowed` is set."""
 
-    device: torch.device
+    device: torch.device | None
+    """None for the host."""
     is_allowed: bool = False
     vectors: Vectors = field(default_factory=dict)
     holder: StateBuffer | None = None
@@ -67,19 +77,24 @@ class Residence:
 
 
 class SlabOp:
-    """Holds what one op needs on the accelerator. Its methods are called in their order here."""
+    """Holds what one op needs on its device. Its methods are called in their order here."""
 
-    square: float
-    sample: torch.Tensor
-    """Delta's squared norm, and a sample of it on the host, as of `measure`."""
+    square = 0.0
+    """Delta's squared norm, as of `measure`."""
+    products = (0.0, 0.0)
+    """`norms.products` of samples of Delta and the mean, as of `step`."""
 
     def __init__(self, residence: Residence, state: Sequence[StateBuffer], fragment: int) -> None:
         """Frees the paged thetas in `state`, the current buffers, whose merges are over."""
+        import torch
+
         for buffer in state:
             if buffer.on_device is not residence.vectors:
                 buffer.leave_device()
-        self._residence, self._device = residence, residence.device
+        self._residence, self._device = residence, residence.device or torch.device("cpu")
         self._numel = numel = state[fragment].home["theta"].numel()
+        self._slabs = slabs(numel, on_host=self._device.type == "cpu")
+        self._samples: list[torch.Tensor] = []
         self._model: ModelValues | None = None
         self._feedback: Feedback | None = None
         self._is_model_kept = self._has_stepped = False
@@ -105,58 +120,43 @@ class SlabOp:
     def measure(
         self, mean: AcceleratorMean, feedback: Feedback | None, weight: float
     ) -> passes.DeltaInfo:
-        """Checks and measures Delta, and puts the message into `mean`."""
+        """Checks and measures Delta, if one is staged, and puts the message into `mean`."""
         import torch
 
-        assert self._model is not None  # set by `stage`
-        self._feedback, self._weight = feedback, weight
+        self._mean, self._feedback, self._weight = mean, feedback, weight
+        mean.open(self._device)
+        if self._model is None:
+            return passes.DeltaInfo()
         if feedback is not None and self._is_resident:
             feedback.e = feedback.e.to(self._device)
-        mean.open(self._device)
-        sweep, norms, samples = Sweep(self._numel), [], []
-        for slab in slabs(self._numel):
+        sweep, norms = Sweep(self._numel), []
+        for slab in self._slabs:
             sweep.hash("theta", theta := self._read(self._anchor, "theta", slab))
             delta = sweep.delta(theta, self._model, slab)
             del theta
             norms.append(torch.linalg.vector_norm(delta))
-            mean.set_aside(slab, delta)
-            samples.append(sample_of(delta, slab.start, self._numel))
+            self._samples.append(sample_of(delta, slab.start, self._numel))
             if weight > 0:
                 mean.put(slab, self._fed(delta, slab), weight)
             del delta
         is_finite, digests = sweep.end()
         self.square = float(torch.stack(norms).square().double().sum()) if norms else 0.0
-        self.sample = torch.cat(samples).cpu() if samples else torch.zeros(0, device="cpu").float()
         return passes.DeltaInfo(finite=is_finite, theta=digests["theta"])
 
     def theta_digests(self) -> passes.Digests:
         """Hashes the theta that the step will read."""
         sweep = Sweep(self._numel)
-        for slab in slabs(self._numel):
+        for slab in self._slabs:
             sweep.hash("theta", self._read(self._current, "theta", slab))
         return sweep.end()[1]["theta"]
 
-    def reduce(
-        self, mean: AcceleratorMean, *, weight: float, note: int, memo: bytes
-    ) -> _core.Outcome:
+    def reduce(self, *, weight: float, note: int, memo: bytes) -> _core.Outcome:
         """Runs the all-reduce, with the weight of `measure` or with 0."""
-        self._mean, self._feedback = mean, self._feedback if weight > 0 else None
-        mean.open(self._device)
-        return mean.reduce(self._message, self._numel, weight=weight, note=note, memo=memo)
-
-    def copy_residual(self, span: slice) -> torch.Tensor:
-        """Returns a copy of some of the residual. The next message reuses it to spare the bus."""
-        assert self._feedback is not None  # only an op with error feedback asks
-        self._copied = self._feedback.e[span].to(self._device, non_blocking=True, copy=True)
-        return self._copied
-
-    def sample_of_mean(self) -> torch.Tensor:
-        """Returns the elements of the mean that `sample` has of Delta."""
-        if (mean := self._mean).is_own:
-            return self.sample
-        if not mean.is_encoded:
-            return sample_of(mean.received, 0, self._numel)
-        return decoded_sample(mean.codec, mean.received, self._numel, self.sample.clone())
+        feedback = self._feedback = self._feedback if weight > 0 else None
+        waits = feedback is not None and feedback.covers_mean and feedback.keeps_unchanged
+        self._mean.residual = self._copy_residual if waits else None
+        self._mean.open(self._device)
+        return self._mean.reduce(self._message, self._numel, weight=weight, note=note, memo=memo)
 
     def mean_on_host(self) -> torch.Tensor:
         """Returns the mean until the next op: as it was sent (uint8), or in fp32."""
@@ -165,7 +165,7 @@ class SlabOp:
         if not self._mean.is_own:
             return self._mean.as_sent()
         whole = host_memory.zeros(self._numel, dtype=torch.float32)
-        for slab in slabs(self._numel):
+        for slab in self._slabs:
             whole[slab].copy_(self._mean_of(slab))
         return whole
 
@@ -173,15 +173,20 @@ class SlabOp:
         self, out: StateBuffer, *, eta: float, mu: float, holds_at_zero: bool
     ) -> passes.StepInfo:
         """Takes `passes.take_outer_step` along the mean, and updates the residual."""
+        import torch
+
+        from atoll.rounds.screening import norms
+
         self._current.wait()  # The old version must be at home before it is overwritten.
-        sweep, self._has_stepped = Sweep(self._numel), True
+        sweep, samples, self._has_stepped = Sweep(self._numel), [], True
         # A paged theta replaces the model's copy, so that the merge need not wait for the bus.
         is_spent = not (self._is_model_kept or self._is_resident)
         spent = self._model.copy if self._model is not None and is_spent else None
-        for slab in slabs(self._numel):
+        for slab in self._slabs:
             mean = self._mean_of(slab)
-            if self._feedback is not None:
-                self._message(slab, is_delivered=True)
+            if self._samples:
+                samples.append(sample_of(mean, slab.start, self._numel))
+            self._settle(slab)
             state = {kind: self._read(self._current, kind, slab) for kind in out.home}
             if "momentum" in state:
                 sweep.hash(_BEFORE, state["momentum"])
@@ -201,6 +206,8 @@ class SlabOp:
                 spent[slab].copy_(state["theta"])
             del mean, state
         is_finite, digests = sweep.end()
+        if samples:
+            self.products = norms.products(torch.cat(self._samples), torch.cat(samples))
         if self._is_resident:
             out.on_device, out.is_ahead, self._residence.holder = self._vectors, True, out
         elif spent is not None:
@@ -210,7 +217,7 @@ class SlabOp:
 
     def end(self) -> None:
         """Frees the model's copy, and hands back vectors that no step has changed."""
-        self._model = None
+        self._model, self._samples = None, []
         if self._vectors and not self._has_stepped:
             self._current.on_device = self._vectors
 
@@ -221,29 +228,36 @@ class SlabOp:
             return self._vectors[kind][span]
         return version.host[kind][span].to(self._device, non_blocking=True, copy=True)
 
-    def _message(self, span: slice, *, is_delivered: bool = False) -> torch.Tensor:
-        assert self._model is not None  # only a weight above 0 has a message
-        delta = self._again.delta(self._read(self._anchor, "theta", span), self._model, span)
-        self._mean.set_aside(span, delta)
-        return self._fed(delta, span, is_delivered=is_delivered)
+    def _delta(self, span: slice) -> torch.Tensor:
+        assert self._model is not None  # only a weight above 0 has a Delta
+        return self._again.delta(self._read(self._anchor, "theta", span), self._model, span)
 
-    def _fed(self, delta: torch.Tensor, span: slice, *, is_delivered: bool = False) -> torch.Tensor:
-        """Turns Delta into the message, in place. The residual changes if it `is_delivered`."""
+    def _message(self, span: slice) -> torch.Tensor:
+        return self._fed(self._delta(span), span)
+
+    def _fed(self, delta: torch.Tensor, span: slice) -> torch.Tensor:
+        """Turns Delta into the message, in place."""
+        self._mean.set_aside(span, delta)
         if (feedback := self._feedback) is not None:
             e, self._copied = self._copied, None
-            e = feedback.e[span].to(self._device, non_blocking=True) if e is None else e
-            keeps = feedback.keeps_unchanged
-            if not feedback.covers_mean:
-                left = delta.new_empty(delta.shape)
-                feed_back = unchanged.feed_back if keeps else passes.feed_back
-                feed_back(delta, e, delta, left, codec=feedback.codec, weight=self._weight)
-            else:
-                left = unchanged.add_residual(delta, e) if keeps else delta.add_(e)
-                if is_delivered:
-                    left = self._mean.rounding(span, left, e)
-            if is_delivered:
-                feedback.e[span].copy_(left, non_blocking=True)
+            feedback.feed(delta, self._residual(span) if e is None else e, self._weight)
         return delta
+
+    def _settle(self, span: slice) -> None:
+        """Keeps what the committed op has dropped of the message."""
+        if (feedback := self._feedback) is not None:
+            self._mean.set_aside(span, delta := self._delta(span))
+            left = feedback.left(delta, self._residual(span), self._weight, self._mean, span)
+            feedback.e[span].copy_(left, non_blocking=True)
+
+    def _residual(self, span: slice, *, copy: bool = False) -> torch.Tensor:
+        assert self._feedback is not None  # only an op with error feedback asks
+        return self._feedback.e[span].to(self._device, non_blocking=True, copy=copy)
+
+    def _copy_residual(self, span: slice) -> torch.Tensor:
+        """The next message reuses the copy, to spare the bus."""
+        self._copied = self._residual(span, copy=True)
+        return self._copied
 
     def _mean_of(self, slab: slice) -> torch.Tensor:
         import torch
