@@ -33,7 +33,7 @@ from atoll.follower.part import Part
 from atoll.rates import parse_max_rate
 from atoll.state.manifest import decode
 from atoll.supply.series import Series
-from atoll.supply.supplier import Traits
+from atoll.supply.stock import Traits
 
 PAYLOAD = 0.96
 """The part of a capped bandwidth that carries payload. Packet headers take the rest."""

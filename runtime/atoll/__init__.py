@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.compat.import_hooks import MovedModules, RenamedNames
+from atoll.version import __version__
 
 if TYPE_CHECKING:
     from atoll.collectives.handle import Handle
@@ -62,8 +63,6 @@ if not os.environ.get("GRPC_ENABLE_FORK_SUPPORT"):
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 sys.meta_path[:0] = [MovedModules(), RenamedNames()]
-
-__version__ = "0.3.0"
 
 __all__ = [
     "LAMB",
@@ -130,7 +129,7 @@ _LAZY_MODULES = {
     "TokenFiles": "atoll.streams.token_files",
     "export_with": "atoll.export.description",
     "follow": "atoll.follower.in_memory",
-    "join": "atoll.session.session",
+    "join": "atoll.session.opening",
     "load_layers": "atoll.elastic.export",
     "split_layers": "atoll.elastic.split",
 }

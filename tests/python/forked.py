@@ -38,7 +38,7 @@ COMMANDS = (
     "atoll_launcher.islands.run",
     "atoll_launcher.watch.status",
     "atoll.control.client",
-    "atoll.session.session",
+    "atoll.session.opening",
 )
 TRAINING = (
     "torch",

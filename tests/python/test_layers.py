@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 ORDER = [
     name
     for names in (
-        "_core pb errors compat machine system_calls text_files remote_errors",
+        "_core pb version errors compat machine system_calls text_files remote_errors",
         "durations end_file rotation pace rates config_values config accelerator optim",
         "trust membership store sim activity watching",
         "collectives state checkpoint model course export data streams",
@@ -70,12 +70,6 @@ PURE = [
     "trust/tokens.py",
 ]
 IMPURE_MODULES = {"torch", "grpc", "asyncio", "socket", "threading", "time"}
-
-# The modules of these packages do not import one another in a circle, not even for types.
-WITHOUT_CIRCLES = [
-    *("accelerator", "course", "vectors", "island", "job", "rounds"),
-    *("methods", "elastic", "replicas", "legacy"),
-]
 
 # test_former_names.py, test_generated.py and the tests of membership and control cover these.
 TESTED_ELSEWHERE = {"compat", "pb", "sim", "store"}
@@ -165,7 +159,7 @@ def packages_import_only_lower_ones(root: Path) -> Iterator[str]:
             continue
         for line, name in imports(path, base):
             top, other = [*name.split("."), ""][:2]
-            if top != "atoll" or other == "__version__":
+            if top != "atoll":
                 continue
             # `atoll` itself offers the names of all packages up to the replicas.
             if ORDER.index(other if other in ORDER else "replicas") > ORDER.index(own):
@@ -184,13 +178,16 @@ def only_released_arguments_lead_to_legacy(root: Path) -> Iterator[str]:
 
 
 def imports_form_no_circle(root: Path) -> Iterator[str]:
-    base = root / "runtime"
-    files = [path for name in WITHOUT_CIRCLES for path in python_files(base / "atoll" / name)]
-    needs = {path: {source_of(name, base) for _, name in imports(path, base)} for path in files}
-    try:
-        graphlib.TopologicalSorter(needs).prepare()
-    except graphlib.CycleError as error:
-        yield " imports ".join(module_name(path, base) for path in reversed(error.args[1]))
+    """Not even for types, or inside a function. No circle can span both trees."""
+    for base in (root / "runtime", root / "launcher"):
+        needs = {
+            path: {source_of(name, base) for _, name in imports(path, base)} - {path}
+            for path in python_files(base)
+        }
+        try:
+            graphlib.TopologicalSorter(needs).prepare()
+        except graphlib.CycleError as error:
+            yield " imports ".join(module_name(path, base) for path in reversed(error.args[1]))
 
 
 def schedules_stay_out_of_the_shared_state(root: Path) -> Iterator[str]:
@@ -341,6 +338,8 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
         "from ..compat.fence import legacy",
     ),
     (imports_form_no_circle, "runtime/atoll/rounds/b.py", "if TYPING:\n    from .a import A"),
+    (imports_form_no_circle, "runtime/atoll/errors.py", "from .membership import other"),
+    (imports_form_no_circle, "launcher/atoll_launcher/b.py", "from . import main"),
     (schedules_stay_out_of_the_shared_state, "runtime/atoll/rounds/timing/a.py", "r.shared.state"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "self._session._ops()"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "s = Session()\ns._x"),
@@ -375,7 +374,7 @@ def clean_tree(tmp_path):
         "runtime/atoll/data/ledger.py": "import dataclasses",
         "csrc/atoll/a.h": '#include "atoll/wire/frame.h"\n// not #include <Python.h>',
         "csrc/binding/module.cpp": "#include <pybind11/pybind11.h>",
-        "launcher/atoll_launcher/main.py": "import atoll\nprint(1)",
+        "launcher/atoll_launcher/main.py": "import atoll\nfrom . import b\nprint(1)",
     }
     for entry in PURE:
         place = entry if entry.endswith(".py") else f"{entry}/__init__.py"

@@ -21,7 +21,7 @@ from atoll.trust.authority import Authority, fingerprint, new_request, write_new
 from atoll.trust.identity import CA_FILE, CERT_FILE, KEY_FILE, Identity
 from atoll.trust.identity_files import replace_file
 from atoll.trust.names import Holder, Role, check_name
-from atoll.trust.renewal import with_extended
+from atoll.trust.signing import with_extended
 from atoll.trust.tokens import FOLLOW, PURPOSE, Token, check_life, encode, proof_key
 from atoll_launcher.planning.units import parse_duration
 

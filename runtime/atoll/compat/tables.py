@@ -417,6 +417,7 @@ RENAMED = {
         "reason_of": "departure_reason",
     },
     "atoll.session.progress": {"Method": "AttachedMethod"},
+    "atoll.session.session": {"join": "atoll.session.opening.join"},
     "atoll.session.standalone": {"AloneClient": "StandaloneClient"},
     "atoll.sim.checks": {"named": "make_peer_id"},
     "atoll.sim.engine": {"Pending": "PendingView"},

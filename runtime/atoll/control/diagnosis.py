@@ -20,6 +20,7 @@ from atoll.control.fields import pb_relay_address
 from atoll.membership.events import MeasureRequested
 from atoll.pb import control_pb2 as pb
 from atoll.trust.names import INSIDERS
+from atoll.version import __version__
 
 if TYPE_CHECKING:
     from atoll.control.host_relay import HostRelay
@@ -73,8 +74,6 @@ class Diagnosis:
         return reply
 
     async def _echo(self, request: pb.EchoRequest, context: Any) -> pb.EchoReply:
-        from atoll import __version__
-
         await self._trust.require(context, *INSIDERS)
         total_bytes = len(request.payload) + request.reply_bytes
         if max(len(request.payload), request.reply_bytes) > MAX_ECHO_BYTES:

@@ -28,7 +28,7 @@ from atoll.pb import control_pb2 as pb
 from atoll.trust import renewal
 from atoll.trust.identity import Identity
 from atoll.trust.identity_files import LOOK_S
-from atoll.trust.signing import RequestRefused
+from atoll.trust.signing import RequestRefused, with_extended
 
 if TYPE_CHECKING:
     from atoll.trust.authority import Authority
@@ -104,7 +104,7 @@ async def renew_if_due(identity: Identity | None, sign: Signer) -> str:
             return ""
         key, request = new_request(current.holder.name)
         reply = await sign(current, request)
-        authorities = renewal.with_extended(current.authorities, reply.authorities)
+        authorities = with_extended(current.authorities, reply.authorities)
         renewed = replace(current, certificate=reply.certificate, key=key, authorities=authorities)
         renewed.checked(datetime.now(UTC))
         await _off_loop(lambda: files.store(renewed, after=current))

@@ -9,7 +9,7 @@ from atoll.data.shards.audit import SourceAudit
 from atoll.data.shards.items import ShardPiece
 
 if TYPE_CHECKING:
-    from atoll.data.journal import Entry
+    from atoll.data.journal_entry import Entry
 
 
 class RoundAudit:

@@ -13,7 +13,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -21,44 +21,14 @@ from typing import Any
 from atoll import rotation
 from atoll.data.auditor import RoundAudit, SampleAudit
 from atoll.data.extent import Extent
-from atoll.data.ledger import Span
-from atoll.data.shards.items import ShardPiece, piece_from_json, piece_to_json
+from atoll.data.journal_entry import Entry as Entry
+from atoll.data.shards.items import piece_from_json, piece_to_json
 
 logger = logging.getLogger(__name__)
 
 _CLOCKS_AGREE_S = 3.0
 SAMPLED = "sample-"
 """Begins a digest that covers only a sample of the parameters."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
-    """One committed round, as recorded by one process.
-
-    `used` maps each contributor's hex peer id to the spans that its whole island trained on.
-    Negative positions belong to the previous pass.
-    """
-
-    time_s: float
-    round: int
-    epoch: int
-    data_epoch: int
-    digest: str
-    used: dict[str, tuple[Span, ...]]
-    shard: int = 0
-    read: dict[str, tuple[tuple[ShardPiece, ...], ...]] = field(default_factory=dict)
-    """For streams: maps each contributor to the pieces it read, by source."""
-    skipped_s: float = 0.0
-    """The time of the restart that undid this round and skipped its samples, or 0."""
-    extent: Extent | None = None
-
-    @property
-    def spans(self) -> list[Span]:
-        return [span for spans in self.used.values() for span in spans]
-
-    def pieces(self, source: int = 0) -> list[ShardPiece]:
-        """Returns the pieces that all contributors read from one source of a stream."""
-        return [p for by in self.read.values() if source < len(by) for p in by[source]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

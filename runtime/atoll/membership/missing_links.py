@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from atoll.membership.messages import PeerId
-from atoll.membership.peer_bitset import iter_bits
+from atoll.membership.peer_bitset import PeerBitset, iter_bits
 from atoll.membership.records import Peer
 
-if TYPE_CHECKING:
-    from atoll.membership.state import State
+
+class Members(Protocol):
+    """What the coordinator's state says about the newest view."""
+
+    now_s: float
+    shards: int
+    peers: dict[PeerId, Peer]
+    peer_bitset: PeerBitset
+
+    def members(self) -> list[Peer]: ...
+    def shard_group(self, shard: int) -> list[Peer]: ...
+    def is_member(self, peer: PeerId) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -36,7 +46,7 @@ class MissingLinks:
         if self.changed_peers is not None:
             self.changed_peers.add(peer.id)
 
-    def update(self, state: State) -> None:
+    def update(self, state: Members) -> None:
         """Recomputes `severed` if any member's missing links have changed."""
         if self.changed_peers is not None and not self.changed_peers:
             return
@@ -64,7 +74,7 @@ class MissingLinks:
                 severed[pair] = self.severed.get(pair, state.now_s)
         self.severed = severed
 
-    def lacks(self, state: State, peer: Peer | None) -> int:
+    def lacks(self, state: Members, peer: Peer | None) -> int:
         """Returns the bitset of the members in a peer's shard group that it has no link with."""
         if peer is None or peer.linked is None or not state.is_member(peer.id):
             return 0

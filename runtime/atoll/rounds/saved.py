@@ -29,7 +29,7 @@ from atoll.model.tensors import parameters_of
 from atoll.rounds import relayout
 from atoll.rounds.outer_state import StateBuffer
 from atoll.session.island_checkpoints import Held
-from atoll.supply.supplier import Traits
+from atoll.supply.stock import Traits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,7 @@
 """A session connects one process to a job. `atoll.join()` creates one; start at `session.py`.
 
-    session             `join`, and `Session`: training state, data and shutdown
-    opening, trainings  registration, and the script's trainings in turn
+    session             `Session`: training state, data and shutdown
+    opening, trainings  `join`, and the script's trainings in turn
     draws               the island's own random numbers
     connection          its base class: the view, ops and reports
     host                the interface between a session and a training method
@@ -23,13 +23,14 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from atoll.session.session import Session, join
+    from atoll.session.opening import join
+    from atoll.session.session import Session
 else:
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-        return getattr(importlib.import_module("atoll.session.session"), name)
+        return getattr(importlib.import_module("atoll.session.opening"), name)
 
 
 __all__ = ["Session", "join"]

@@ -19,6 +19,7 @@ from atoll.rates import parse_max_rate
 from atoll.session.exit_hook import install_exit_hook
 from atoll.session.link_ports import ports_of_peer
 from atoll.trust.exposure import check_island
+from atoll.version import __version__
 
 if TYPE_CHECKING:
     from atoll import _core
@@ -167,7 +168,6 @@ def make_client(
             engine_factory=engine_factory,
             on_op_ended=on_op_ended,
         )
-    from atoll import __version__
     from atoll.control.client import ControlClient
 
     install_exit_hook()

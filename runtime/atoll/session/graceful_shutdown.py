@@ -18,14 +18,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from atoll import errors
 from atoll.membership.messages import Departure
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from atoll.config import SessionSettings
-    from atoll.session import Session
 
 _CHANNEL = 7
 """The channel that `LeaveDecision` uses. Data and kept state gather on 4 to 6."""
@@ -70,6 +71,16 @@ def report_cut(cut_short: Callable[[], str], settings: SessionSettings) -> None:
         libc["__cxa_atexit"](libc["fflush"], None, None)
 
 
+class Leaver(Protocol):
+    """The part of a `Session` through which an island's processes agree to leave."""
+
+    @property
+    def leaving(self) -> bool: ...
+    @property
+    def gather_in_island(self) -> Callable[..., Sequence[int]]: ...
+    def _share_signal(self) -> None: ...
+
+
 class LeaveDecision:
     """Makes all processes of an island leave after the same round.
 
@@ -77,7 +88,7 @@ class LeaveDecision:
     need this class.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Leaver) -> None:
         self._session = session
         self._rounds = 0
         self.decided = False
@@ -94,7 +105,7 @@ class LeaveDecision:
         return self.decided
 
 
-def was_any_signalled(session: Session, why: str) -> bool:
+def was_any_signalled(session: Leaver, why: str) -> bool:
     """Returns whether SIGTERM is `why` any process of the island leaves. All call it together."""
     try:
         own = int(why == SIGNALLED)

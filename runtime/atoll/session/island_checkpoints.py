@@ -25,6 +25,7 @@ from atoll.checkpoint.site import Site, spans_machines
 from atoll.checkpoint.write import Origin, Snapshot
 from atoll.errors import CheckpointError, Expelled, JobStopped, MismatchError
 from atoll.session.offering import Offering
+from atoll.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -146,7 +147,6 @@ class IslandCheckpoints:
         settings, self._processes = self._settings, processes
         if not settings.checkpoint_urls:
             return
-        from atoll import __version__
         from atoll.checkpoint.metrics import CheckpointMetrics
 
         self._origin = Origin(job=settings.job, island=island, software=__version__)

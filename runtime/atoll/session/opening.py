@@ -1,25 +1,52 @@
-"""Opens the session of a training, and follows the coordinator's refusals until it has one."""
+"""`join` opens a training's session, and follows the coordinator's refusals until it has one."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from atoll import errors
+from atoll.config import SessionSettings, session_settings
 from atoll.session.connection import island_name
+from atoll.session.session import Session
+from atoll.session.small_island import SmallIslandSession
+from atoll.session.torchrun import as_island
+from atoll.session.trainings import Training, next_training
 
 if TYPE_CHECKING:
-    from atoll.config import SessionSettings
-    from atoll.session.session import Session
-    from atoll.session.trainings import Training
+    from collections.abc import Mapping
 
 logger = logging.getLogger(__name__)
 
 _REGISTER_AGAIN_S = 0.5
 _TELL_AFTER_S = 10.0
+
+
+def join(settings: Mapping[str, object] | None = None) -> Session:
+    """Joins the job named by the environment, or starts a standalone job if none is named.
+
+    After a session that has trained, it joins the script's next training (docs/trainings.md).
+
+    Args:
+        settings: Overrides of `SessionSettings`, by name. `atoll run` supplies the required
+            settings as ATOLL_* variables.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid.
+        CannotJoin: The coordinator refuses the island, for example because it has already joined,
+            or has not answered within `connect_timeout_s`, which is unbounded by default. If
+            uncaught, this ends the script with a one-line message.
+    """
+    if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "true"):
+        raise errors.ConfigError(
+            "GRPC_ENABLE_FORK_SUPPORT is set: forked data loaders would hang; unset it"
+        )
+    resolved = as_island(session_settings(dict(settings or {})), settings or {}, os.environ)
+    return open_session(next_training(resolved, settings or {}))
 
 
 def open_session(training: Training, into: Session | None = None) -> Session:
@@ -34,6 +61,7 @@ def open_session(training: Training, into: Session | None = None) -> Session:
         try:
             session = _started(training, groups, into)
             training.script.close_trained = session._close_trained
+            training.script.open = open_session
             return session
         except errors.CannotJoin as refusal:
             now_s = time.monotonic()
@@ -54,17 +82,13 @@ def open_session(training: Training, into: Session | None = None) -> Session:
 
 def open_alone(settings: SessionSettings) -> Session:
     """Returns a started session that belongs to none of the script's trainings."""
-    from atoll.session.session import Session
-
     session = Session(settings)
+    session.training.script.open = open_session
     session._start()
     return session
 
 
 def _started(training: Training, groups: int, into: Session | None) -> Session:
-    from atoll.session.session import Session
-    from atoll.session.small_island import SmallIslandSession
-
     settings = training.settings
     if training.number > 1 and settings.log_dir is not None:
         with contextlib.suppress(OSError):  # The journal reports it.

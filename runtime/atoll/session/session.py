@@ -1,4 +1,4 @@
-"""`Session`, which connects a process to a job, and `join`, which creates one."""
+"""`Session`, which connects a process to a job. `opening.join` creates one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from atoll import errors
 from atoll.accelerator.given import check_given
 from atoll.checkpoint.peek import stored_values
-from atoll.config import SessionSettings, parse_address, parse_addresses, session_settings
+from atoll.config import SessionSettings, parse_address, parse_addresses
 from atoll.data.batches import Limits
 from atoll.data.extent import extent_of
 from atoll.data.journal import Entry, Restart, append, by_job_clock
@@ -39,13 +39,11 @@ from atoll.session.graceful_shutdown import (
     was_any_signalled,
 )
 from atoll.session.island_checkpoints import Checkpointable, IslandCheckpoints
-from atoll.session.opening import open_session
 from atoll.session.progress import AttachedMethod, MethodState
 from atoll.session.script_end import watch_script
 from atoll.session.siblings import Sibling
 from atoll.session.stranded import Stranding
-from atoll.session.torchrun import as_island
-from atoll.session.trainings import Training, next_training
+from atoll.session.trainings import Training
 from atoll.state.holders import HolderTracker
 from atoll.state.sync import SharedState, StateSync, served_values
 from atoll.supply.supplier import Supplier
@@ -71,29 +69,6 @@ logger = logging.getLogger(__name__)
 _LOOKING_S = 60.0
 _SAVING_IN_VIEW_S = 60.0
 """A finished island stays in the view this long to store its last round. Others may be waiting."""
-
-
-def join(settings: Mapping[str, object] | None = None) -> Session:
-    """Joins the job named by the environment, or starts a standalone job if none is named.
-
-    After a session that has trained, it joins the script's next training (docs/trainings.md).
-
-    Args:
-        settings: Overrides of `SessionSettings`, by name. `atoll run` supplies the required
-            settings as ATOLL_* variables.
-
-    Raises:
-        ConfigError: A setting is unknown or invalid.
-        CannotJoin: The coordinator refuses the island, for example because it has already joined,
-            or has not answered within `connect_timeout_s`, which is unbounded by default. If
-            uncaught, this ends the script with a one-line message.
-    """
-    if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "true"):
-        raise errors.ConfigError(
-            "GRPC_ENABLE_FORK_SUPPORT is set: forked data loaders would hang; unset it"
-        )
-    resolved = as_island(session_settings(dict(settings or {})), settings or {}, os.environ)
-    return open_session(next_training(resolved, settings or {}))
 
 
 class Session(Connection):
@@ -153,7 +128,7 @@ class Session(Connection):
         Used by training methods.
         """
         if self._close_trained():
-            open_session(self.training.following(), into=self)
+            self.training.script.open(self.training.following(), self)
 
     def job_identity(self) -> Mapping[str, Any]:
         """Returns the method and settings of the running or stored job, or none for a new one.

@@ -34,6 +34,8 @@ class _Script:
     has_left: bool = False
     close_trained: Callable[[], object] = bool
     """Closes the last session if it has trained."""
+    open: Callable[..., object] = field(init=False, repr=False, compare=False)
+    """`opening.open_session`, through which a session begins the next training."""
     first_users: dict[str, int] = field(default_factory=dict)
     """Maps each location to the first training that was given it."""
     lacking: dict[int, str] = field(default_factory=dict)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from atoll.membership.coordinator import CoordinatorMachine
 from atoll.membership.events import (
@@ -28,11 +28,19 @@ from atoll.membership.events import (
 )
 from atoll.membership.messages import Fence, Install, NotLeader
 from atoll.sim.network import Stream
+from atoll.sim.process import Process, Surroundings
 from atoll.store.encode import from_json, to_json
 
-if TYPE_CHECKING:
-    from atoll.sim.job import SimulatedJob
-    from atoll.sim.process import Process
+
+class Led(Surroundings, Protocol):
+    """The part of `job.SimulatedJob` that a leader uses."""
+
+    local: set[str]
+    twice: Callable[[], bool]
+    write_fails: Callable[[], bool]
+    on_view_change: Callable[[], None]
+
+    def on_term_over(self, leader: Leader) -> None: ...
 
 
 class SimulatedStore:
@@ -75,7 +83,7 @@ class SimulatedStore:
 class Leader:
     """One term of one coordinator."""
 
-    def __init__(self, job: SimulatedJob, register: SimulatedStore, ahead_s: float = 0.0) -> None:
+    def __init__(self, job: Led, register: SimulatedStore, ahead_s: float = 0.0) -> None:
         self._ahead_s = ahead_s
         self._job, self._world = job, job.world
         self._store = register

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, assert_never
+from typing import TYPE_CHECKING, Protocol, assert_never
 
 from atoll.errors import AtollError, Expelled
 from atoll.membership.exile import EXILE_EPOCH, MAY_COME_BACK
@@ -52,17 +52,57 @@ from atoll.sim.network import IslandValue, Link, Payload, StateTransfer, Stream
 from atoll.sim.world import Fifo
 
 if TYPE_CHECKING:
-    from atoll.sim.job import SimulatedJob
+    from atoll.membership.events import CoordinatorOptions
+    from atoll.sim.checks import Checks
+    from atoll.sim.network import Network
+    from atoll.sim.world import World
 
 TICK_S = 0.1
 CHANNELS = (0, 1)
+
+
+class Storage(Protocol):
+    """The part of `disks.Disks` that a process uses."""
+
+    def offer(self, process: Process) -> int: ...
+    def store(self, process: Process) -> None: ...
+    def on_founded(self, process: Process) -> None: ...
+    def on_holding(self, process: Process) -> None: ...
+    def on_commit(self, process: Process, before: str | None) -> None: ...
+
+
+class Surroundings(Protocol):
+    """The part of `job.SimulatedJob` that a process uses."""
+
+    world: World
+    network: Network
+    options: CoordinatorOptions
+    clocks: dict[str, float]
+    shards: int
+    lost_stores: int
+    in_step: bool
+    comes_back: bool
+
+    @property
+    def disks(self) -> Storage | None: ...
+    @property
+    def secret(self) -> bytes: ...
+    @property
+    def checks(self) -> Checks: ...
+    def checks_of(self, secret: bytes) -> Checks: ...
+    def connect(self, process: Process) -> Stream | None: ...
+    def find(self, peer: PeerId) -> Process | None: ...
+    def mates(self, process: Process) -> list[Process] | None: ...
+    def come_back(self, process: Process) -> None: ...
+    def renew(self, process: Process) -> None: ...
+    def on_death(self, process: Process) -> None: ...
 
 
 class Process:
     """One shard of one incarnation of an island."""
 
     def __init__(
-        self, job: SimulatedJob, name: str, number: int, shard: int, former: Process | None = None
+        self, job: Surroundings, name: str, number: int, shard: int, former: Process | None = None
     ) -> None:
         """`former` is the peer whose process comes back as this one."""
         self.job, self.world = job, job.world

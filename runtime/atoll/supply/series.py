@@ -35,7 +35,7 @@ from atoll.supply.patches import Flat
 if TYPE_CHECKING:
     from atoll.checkpoint.write import Snapshot
     from atoll.pb import control_pb2 as pb
-    from atoll.supply.supplier import Traits
+    from atoll.supply.stock import Traits
 
 LAYOUT = ".layout.json"
 

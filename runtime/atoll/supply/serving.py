@@ -20,7 +20,7 @@ from atoll.supply.series import Parcel, Series
 
 if TYPE_CHECKING:
     from atoll.checkpoint.write import Snapshot
-    from atoll.supply.supplier import Supplier, Traits
+    from atoll.supply.stock import Stock, Traits
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class _Answer:
 class Serving:
     """One process's side towards all followers."""
 
-    def __init__(self, supplier: Supplier) -> None:
+    def __init__(self, supplier: Stock) -> None:
         self._supplier, self._training = supplier, supplier.settings.training or 1
         self._link = FollowLink(SUPPLIER, supplier.settings, supplier.identity(), self._look)
         self._traits: Traits | None = None

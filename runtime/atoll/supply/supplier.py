@@ -8,19 +8,15 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from atoll.accelerator.threads import on_this_device
+from atoll.supply.stock import Peer, Stock
 
 if TYPE_CHECKING:
-    import torch
-
-    from atoll import _core
     from atoll.checkpoint.write import Snapshot
     from atoll.config import SessionSettings
-    from atoll.membership.snapshot import Membership
     from atoll.trust.identity import Identity
 
 NO_ROUNDS = (
@@ -31,50 +27,8 @@ NO_ROUNDS = (
 _running: dict[Supplier, tuple[threading.Thread, int]] = {}  # with their process ids
 
 
-class Peer(Protocol):
-    """The part of the session's client that a supplier uses."""
-
-    @property
-    def engine(self) -> _core.Engine: ...
-    def membership(self) -> Membership: ...
-
-
-class Means(Protocol):
-    """The part of `atoll.rounds.past_steps.PastSteps` that a supplier uses."""
-
-    is_followed: bool
-
-    def of_ops(self, indices: range) -> list[tuple[Any, torch.Tensor]] | None: ...
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Traits:
-    """What a method's snapshots do not say, by the names of their parameters.
-
-    Attributes:
-        dtypes: Those of the model.
-        places: The fragment of each, and its offset there.
-        kinds: The vectors of the outer state.
-        settings: The script's, for the outer step.
-        means: The averaged updates, if a follower can repeat the outer step.
-    """
-
-    dtypes: Mapping[str, str]
-    places: Mapping[str, tuple[int, int]]
-    kinds: tuple[str, ...]
-    settings: Mapping[str, Any]
-    means: Means | None
-
-
-class Supplier:
-    """What a session knows of followers. `atoll.supply.serving` does the work, in `atoll-supply`.
-
-    Attributes:
-        snapshots: The newest round, and the earlier ones in `wanted`, by round.
-        wanted: The rounds that followers wait for. All shards must supply the same one.
-        is_over: Whether the session has closed; `hands_over` then says whether followers should
-            still get its last round.
-    """
+class Supplier(Stock):
+    """What a session knows of followers. `serving` does the work, in `atoll-supply`."""
 
     def __init__(
         self,
@@ -83,14 +37,7 @@ class Supplier:
         identity: Callable[[], Identity | None],
         peer: Peer,
     ) -> None:
-        self.settings, self.island, self.identity = settings, island, identity
-        self.peer = peer
-        self.snapshots: dict[int, Snapshot] = {}
-        self.wanted: frozenset[int] = frozenset()
-        self.traits: Callable[[], Traits] | None = None
-        self.problem = ""
-        self.is_over = self.hands_over = False
-        self.wake: Callable[[], None] = lambda: None
+        super().__init__(settings, island, identity, peer)
         self._is_followed = self._has_started = False
         self._held: Snapshot | None = None
         self._on_device: Callable[[], None] = self._serve

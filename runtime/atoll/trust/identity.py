@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any
 from atoll.errors import ConfigError
 from atoll.system_calls import memfd_create
 from atoll.trust import clocks
+from atoll.trust.identity_files import IdentityFiles
 from atoll.trust.names import Holder, Role, holder_of
+from atoll.trust.signing import signed_by
 
 if TYPE_CHECKING:
     import grpc
     from cryptography import x509
-
-    from atoll.trust.identity_files import IdentityFiles
 
 logger = logging.getLogger(__name__)
 
@@ -46,15 +46,13 @@ class Identity:
     certificate: bytes
     key: bytes
     authorities: bytes
-    files: IdentityFiles | None = field(default=None, compare=False, repr=False)
+    files: IdentityFiles[Identity] | None = field(default=None, compare=False, repr=False)
     """The files that it was read from, if any."""
 
     @classmethod
     def read(cls, *, cert: Path, key: Path, ca: Path) -> Identity:
         """Reads the three files. Raises ConfigError if one cannot be read."""
-        from atoll.trust.identity_files import IdentityFiles
-
-        return IdentityFiles(cert=cert, key=key, ca=ca).newest()
+        return IdentityFiles(cls, cert=cert, key=key, ca=ca).newest()
 
     @classmethod
     def in_folder(cls, folder: Path) -> Identity:
@@ -165,17 +163,6 @@ class NewestContext:
                 logger.warning("the former certificate stays in use: %s", error)
             self._made = (newest, context)
         return context
-
-
-def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Returns whether the authority has signed the certificate."""
-    from cryptography.exceptions import InvalidSignature
-
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def channel_credentials(identity: Identity) -> grpc.ChannelCredentials:

@@ -30,11 +30,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 from atoll.errors import ConfigError
-from atoll.trust.identity import Identity
-from atoll.trust.renewal import with_extended
+from atoll.trust.names import Holder
+from atoll.trust.signing import with_extended
 
 logger = logging.getLogger(__name__)
 
@@ -43,14 +43,37 @@ LOOK_S = 0.5
 LOCK_S = 2.0
 """A writer holds the lock for milliseconds, unless its process is frozen."""
 
+
+class _Contents(Protocol):
+    """The part of `identity.Identity`, a frozen dataclass, that its files use."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+    @property
+    def certificate(self) -> bytes: ...
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def authorities(self) -> bytes: ...
+    @property
+    def holder(self) -> Holder: ...
+    @property
+    def ends_s(self) -> float: ...
+    @property
+    def has_its_key(self) -> bool: ...
+    def checked(self, now: datetime) -> Holder: ...
+
+
+Identity = TypeVar("Identity", bound=_Contents)
 Follower = TypeVar("Follower")
 
 
-class IdentityFiles:
+class IdentityFiles(Generic[Identity]):
     """The files of one identity, and the newest usable identity that they have held."""
 
-    def __init__(self, *, cert: Path, key: Path, ca: Path) -> None:
+    def __init__(self, make: Callable[..., Identity], *, cert: Path, key: Path, ca: Path) -> None:
         """Reads the files. Raises ConfigError if one cannot be read."""
+        self._make = make
         self._named = {"tls_cert": cert, "tls_key": key, "tls_ca": ca}
         # The program may change its folder later.
         self.cert, self._key, self._ca = cert.absolute(), key.absolute(), ca.absolute()
@@ -145,7 +168,7 @@ class IdentityFiles:
             if texts == former:
                 break
         certificate, key, authorities, pending = texts
-        found = Identity(certificate=certificate, key=key, authorities=authorities, files=self)
+        found = self._make(certificate=certificate, key=key, authorities=authorities, files=self)
         if pending and not found.has_its_key and (whole := _decode(pending, found)).key == key:
             found = whole
         digest = hashlib.sha256(certificate).hexdigest()[:32]
@@ -229,7 +252,7 @@ def _is_private(folder: Path) -> bool:
     )
 
 
-def _encode(identity: Identity) -> bytes:
+def _encode(identity: _Contents) -> bytes:
     texts = (identity.certificate, identity.key, identity.authorities)
     return json.dumps([text.decode("latin-1") for text in texts]).encode()
 

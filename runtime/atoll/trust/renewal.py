@@ -10,9 +10,9 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from atoll.trust.identity import Identity, signed_by
+from atoll.trust.identity import Identity
 from atoll.trust.names import holder_of
-from atoll.trust.signing import RequestRefused, first_issued_s, issued_s
+from atoll.trust.signing import RequestRefused, first_issued_s, issued_s, signed_by
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -82,21 +82,3 @@ def sign_successor(
     if x509.load_pem_x509_certificate(successor).public_key() == certificate.public_key():
         raise RequestRefused("a renewal needs a new key")
     return successor
-
-
-def with_extended(authorities: bytes, offered: bytes) -> bytes:
-    """Returns a bundle in which each authority is replaced by an offered one that has the same name
-    and key and lasts longer. A coordinator can thus add no authority. Raises ValueError."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding
-
-    trusted = x509.load_pem_x509_certificates(authorities)
-    extended = list(trusted)
-    for new in x509.load_pem_x509_certificates(offered):
-        for index, old in enumerate(extended):
-            is_same = new.public_key() == old.public_key() and signed_by(new, old)
-            if is_same and new.not_valid_after_utc > old.not_valid_after_utc:
-                extended[index] = new
-    if extended == trusted:
-        return authorities
-    return b"".join(dict.fromkeys(one.public_bytes(Encoding.PEM) for one in extended))

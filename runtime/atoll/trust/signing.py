@@ -48,3 +48,32 @@ def _stated_s(certificate: x509.Certificate, prefix: str) -> float | None:
         if text.startswith(prefix) and (number := text.removeprefix(prefix)).isdecimal():
             return float(number)
     return None
+
+
+def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Returns whether the authority has signed the certificate."""
+    from cryptography.exceptions import InvalidSignature
+
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def with_extended(authorities: bytes, offered: bytes) -> bytes:
+    """Returns a bundle in which each authority is replaced by an offered one that has the same name
+    and key and lasts longer. A coordinator can thus add no authority. Raises ValueError."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    trusted = x509.load_pem_x509_certificates(authorities)
+    extended = list(trusted)
+    for new in x509.load_pem_x509_certificates(offered):
+        for index, old in enumerate(extended):
+            is_same = new.public_key() == old.public_key() and signed_by(new, old)
+            if is_same and new.not_valid_after_utc > old.not_valid_after_utc:
+                extended[index] = new
+    if extended == trusted:
+        return authorities
+    return b"".join(dict.fromkeys(one.public_bytes(Encoding.PEM) for one in extended))

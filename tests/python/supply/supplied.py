@@ -12,7 +12,7 @@ from atoll.model import frozen
 from atoll.model.buffers import SharedBuffers
 from atoll.state.manifest import decode
 from atoll.supply.series import Series
-from atoll.supply.supplier import Traits
+from atoll.supply.stock import Traits
 
 
 class Member:

@@ -13,7 +13,7 @@ from atoll.trust import identity_files, renewal
 from atoll.trust.authority import Authority, new_request
 from atoll.trust.identity import Identity
 from atoll.trust.names import Holder, Role
-from atoll.trust.signing import RequestRefused, first_issued_s
+from atoll.trust.signing import RequestRefused, first_issued_s, with_extended
 from atoll_launcher.trust.certs import save_identity
 
 NOW = datetime.now(UTC).replace(microsecond=0)
@@ -75,9 +75,9 @@ def test_a_successor_ends_with_the_authority_until_that_is_extended():
     longer = successor(last, 95 * DAY_S, extended)
     assert longer.ends_s > last.ends_s
     assert renewal.is_due(longer, NOW.timestamp() + 95 * DAY_S)  # until it trusts the extension
-    bundle = renewal.with_extended(other.pem + AUTHORITY.pem, extended.pem)
+    bundle = with_extended(other.pem + AUTHORITY.pem, extended.pem)
     assert x509.load_pem_x509_certificates(bundle) == [other.certificate, extended.certificate]
-    assert renewal.with_extended(AUTHORITY.pem, other.pem) == AUTHORITY.pem
+    assert with_extended(AUTHORITY.pem, other.pem) == AUTHORITY.pem
     with pytest.raises(RequestRefused, match="another authority"):
         successor(last, authority=other)
 

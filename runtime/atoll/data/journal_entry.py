@@ -1,0 +1,39 @@
+"""What a journal records of a round. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from atoll.data.extent import Extent
+from atoll.data.ledger import Span
+from atoll.data.shards.items import ShardPiece
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Entry:
+    """One committed round, as recorded by one process.
+
+    `used` maps each contributor's hex peer id to the spans that its whole island trained on.
+    Negative positions belong to the previous pass.
+    """
+
+    time_s: float
+    round: int
+    epoch: int
+    data_epoch: int
+    digest: str
+    used: dict[str, tuple[Span, ...]]
+    shard: int = 0
+    read: dict[str, tuple[tuple[ShardPiece, ...], ...]] = field(default_factory=dict)
+    """For streams: maps each contributor to the pieces it read, by source."""
+    skipped_s: float = 0.0
+    """The time of the restart that undid this round and skipped its samples, or 0."""
+    extent: Extent | None = None
+
+    @property
+    def spans(self) -> list[Span]:
+        return [span for spans in self.used.values() for span in spans]
+
+    def pieces(self, source: int = 0) -> list[ShardPiece]:
+        """Returns the pieces that all contributors read from one source of a stream."""
+        return [p for by in self.read.values() if source < len(by) for p in by[source]]

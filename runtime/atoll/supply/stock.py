@@ -1,0 +1,78 @@
+"""What a session has for its followers. `supplier` fills it, and `serving` hands it out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll import _core
+    from atoll.checkpoint.write import Snapshot
+    from atoll.config import SessionSettings
+    from atoll.membership.snapshot import Membership
+    from atoll.trust.identity import Identity
+
+
+class Peer(Protocol):
+    """The part of the session's client that a supplier uses."""
+
+    @property
+    def engine(self) -> _core.Engine: ...
+    def membership(self) -> Membership: ...
+
+
+class Means(Protocol):
+    """The part of `atoll.rounds.past_steps.PastSteps` that a supplier uses."""
+
+    is_followed: bool
+
+    def of_ops(self, indices: range) -> list[tuple[Any, torch.Tensor]] | None: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traits:
+    """What a method's snapshots do not say, by the names of their parameters.
+
+    Attributes:
+        dtypes: Those of the model.
+        places: The fragment of each, and its offset there.
+        kinds: The vectors of the outer state.
+        settings: The script's, for the outer step.
+        means: The averaged updates, if a follower can repeat the outer step.
+    """
+
+    dtypes: Mapping[str, str]
+    places: Mapping[str, tuple[int, int]]
+    kinds: tuple[str, ...]
+    settings: Mapping[str, Any]
+    means: Means | None
+
+
+class Stock:
+    """The rounds on offer, and who offers them.
+
+    Attributes:
+        snapshots: The newest round, and the earlier ones in `wanted`, by round.
+        wanted: The rounds that followers wait for. All shards must supply the same one.
+        is_over: Whether the session has closed; `hands_over` then says whether followers should
+            still get its last round.
+    """
+
+    def __init__(
+        self,
+        settings: SessionSettings,
+        island: str,
+        identity: Callable[[], Identity | None],
+        peer: Peer,
+    ) -> None:
+        self.settings, self.island, self.identity = settings, island, identity
+        self.peer = peer
+        self.snapshots: dict[int, Snapshot] = {}
+        self.wanted: frozenset[int] = frozenset()
+        self.traits: Callable[[], Traits] | None = None
+        self.problem = ""
+        self.is_over = self.hands_over = False
+        self.wake: Callable[[], None] = lambda: None
