@@ -38,22 +38,19 @@ class Helm:
         inner: torch.optim.Optimizer,
         settings: Callable[[], Settings],
         *,
-        is_collective: bool,
         is_late: bool,
     ) -> None:
         """`settings` returns those of the running round. With `is_late` the result of an exchange
         arrives a round later."""
         self._shared, self._session, self._pilot = shared, shared.session, pilot
-        self._settings, self._is_collective, self.is_late = settings, is_collective, is_late
+        self._settings, self.is_late = settings, is_late
         self.rate = InnerStep(inner, acts=shared.session.sibling.is_first)
         self._news: CourseNews | None = None
         self._halted: int | None = None  # the last order that this process has halted for
 
     def pending(self) -> tuple[Order, ...]:
         """Returns the next orders for the course, which all of the island's processes have."""
-        orders = self._session.orders.orders
-        if not self._is_collective:
-            return ()
+        orders = self._shared.orders()
         last = min(self._shared.island.gather(Topic.ORDERS, orders[-1].number if orders else 0))
         due = [order for order in orders if self._pilot.course.obeyed < order.number <= last]
         # The job may have resumed with another method since an order was checked.
@@ -112,7 +109,7 @@ class Helm:
 
     def _tell(self) -> None:
         course = self._pilot.course
-        if self._session.shard or not self._is_collective:
+        if self._session.shard:
             return
         news = CourseNews(
             settings={name: course.pinned.get(name, now) for name, now in self._settings().items()},
@@ -125,4 +122,4 @@ class Helm:
         )
         if news != self._news:
             self._news = news
-            self._session.tell(news)
+            self._shared.tell(news)

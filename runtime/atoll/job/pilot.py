@@ -53,7 +53,7 @@ class Pilot:
     def look(self, running: int) -> None:
         """Shows the training loop the current course. This island trains in round `running`."""
         self._course, self._ledger = self._shared.course, self._shared.ledger
-        self._assigned = ledgers.pace(self._ledger) if self._shared.is_collective else (0, 0)
+        self._assigned = self._shared.pace()
         self._round, self._running = self._shared.round, running
         self._entered = {at: steps for at, steps in self._entered.items() if at >= self._round}
         self._entered.setdefault(running, self._tally.steps)

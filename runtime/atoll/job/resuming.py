@@ -19,6 +19,8 @@ from atoll.errors import MismatchError
 from atoll.membership.steering import Order
 
 AUTHOR = "the resumed script"
+_BLOCKS = "blocks"
+"""The paper's form of NoLoCo stores its place in the data here, and not in the ledger."""
 _NAMES = {
     "momentum": "the outer momentum",
     "early": "the eager update's early part",
@@ -44,7 +46,6 @@ class Script:
     kinds: tuple[str, ...]
     fragments: int
     overlaps: bool
-    is_collective: bool
     exchange: Mapping[str, Any]
 
 
@@ -67,9 +68,9 @@ def resumed(values: Mapping[str, Any], script: Script) -> Resumed:
     TypeError or ValueError for malformed values."""
     stored, round_ = dict(values["identity"]), int(values["round"])
     model, ledger = stored.pop("parameters"), ledgers.from_json(values["ledger"])
-    if script.is_collective == ("blocks" in values):
+    if (_BLOCKS in script.exchange) != (_BLOCKS in values):
         if stored["method"] == script.identity["method"]:
-            has, advice = ("no", "leave out") if script.is_collective else ("a", "pass its")
+            has, advice = ("no", "leave out") if _BLOCKS in values else ("a", "pass its")
             raise MismatchError(
                 f"the checkpoint was written by {stored['method']} with {has} codec, and a job "
                 f"cannot switch between the two forms; {advice} codec and quorum, or run `atoll "
@@ -95,7 +96,7 @@ def resumed(values: Mapping[str, Any], script: Script) -> Resumed:
         has_momentum = "outer_momentum" in stored and "outer_momentum" in script.identity
         kinds = ("theta", "momentum") if has_momentum else ("theta",)
         dropped = [_NAMES[kind] for kind in _kinds_of(stored) if kind not in kinds]
-        result |= script.exchange if script.is_collective else {}
+        result |= {name: value for name, value in script.exchange.items() if name != _BLOCKS}
     if changed.keys() & {"fragments", "order"}:
         result["index"] = round_ * script.fragments
         dropped += ["the steps since each fragment's exchange"] * ("fragments" in stored)
@@ -177,7 +178,7 @@ def _following(
 
 def _data(values: Mapping[str, Any], ledger: ledgers.Ledger, script: Script) -> dict[str, Any]:
     """Returns the data position with its plans marked as stored, so that batches may change."""
-    may_change = script.is_collective and ledger.roster is None  # A roster asks its members anew.
+    may_change = _BLOCKS not in values and ledger.roster is None  # A roster asks its members anew.
     if may_change and ledger.plan is not None:
         ledger = replace(ledger, plan=replace(ledger.plan, is_stored=True))
     sources = [

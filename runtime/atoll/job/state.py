@@ -16,8 +16,9 @@ from atoll.errors import MismatchError
 from atoll.island.vote import IslandVote
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
+    from atoll.membership.steering import CourseNews, Order
     from atoll.session.host import MethodHost
 
 
@@ -29,7 +30,7 @@ class JobState:
     ) -> None:
         self.session, self.name, self.channel = session, name, channel
         self.island = IslandVote(session, channel)
-        self.round, self.fragments, self.is_collective = 0, 1, True
+        self.round, self.fragments = 0, 1
         self.line = ""  # the job's checkpoint lineage
         self.beginning: ResumePoint | None = None  # the checkpoint that the job resumed from
         self.ledger = ledgers.Ledger(lead=overlaps)
@@ -48,6 +49,18 @@ class JobState:
             return self.ledger.roster.is_called
         plans = (self.ledger.plan, *(source.plan for source in self.stream.sources))
         return any(plan is not None and not plan.is_stored for plan in plans)
+
+    def pace(self) -> tuple[int, int]:
+        """Returns the steps and the samples that the open rounds are assigned."""
+        return ledgers.pace(self.ledger)
+
+    def orders(self) -> Sequence[Order]:
+        """Returns the operators' orders that have reached this process."""
+        return self.session.orders.orders
+
+    def tell(self, news: CourseNews) -> None:
+        """Tells the coordinator of the course, against which it checks further orders."""
+        self.session.tell(news)
 
     def values(self) -> dict[str, Any]:
         """Returns the JSON values that are shared besides tensors."""

@@ -20,6 +20,7 @@ from atoll import errors
 from atoll.errors import MisuseError
 from atoll.island.vote import Topic
 from atoll.legacy.block_shares import BlockShares
+from atoll.legacy.unshared_state import UnsharedOuter
 from atoll.methods import gossip, traffic
 from atoll.methods.gossip import partners
 from atoll.rounds.exchange import Exchange, Exchanged, Staged
@@ -67,6 +68,7 @@ class Pull(OuterStep[GroupData]):
     """Takes `gossip.noloco_step`. The state holds phi as "theta" and delta as "momentum"."""
 
     kinds = ("theta", "momentum")
+    is_identical = False
 
     def __init__(self, alpha: float, beta: float, gamma: float) -> None:
         gossip.check_stable(alpha, gamma)
@@ -92,6 +94,7 @@ class Pull(OuterStep[GroupData]):
 class Pairs(Exchange[GroupData]):
     """Swaps phi with a partner during the inner steps, and theta - phi after them."""
 
+    state_type = UnsharedOuter
     is_collective = False
     has_own_state = True
 

@@ -156,7 +156,7 @@ class Method:
     @property
     def settings(self) -> Mapping[str, Any]:
         """The settings that `change` accepts, with their values in the running round."""
-        return self.rounds.settings if self.rounds.exchange.is_collective else {}
+        return self.rounds.settings if self.rounds.has_ledger else {}
 
     def change(self, **settings: Any) -> None:
         """Changes settings of the whole job, such as `change(outer_lr=0.4, sync_every=200)`.

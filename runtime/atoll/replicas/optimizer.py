@@ -119,7 +119,6 @@ class FaultTolerantOptimizer:
             self._steps.pilot,
             inner,
             lambda: self._helm.rate.settings,
-            is_collective=True,
             is_late=False,
         )
         self._server = StateServer(lambda: self._session.engine)

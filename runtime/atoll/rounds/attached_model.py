@@ -34,16 +34,12 @@ logger = logging.getLogger(__name__)
 class AttachedModel:
     """The buffers, frozen parameters and consistency checks of one method's model."""
 
-    def __init__(
-        self, model: torch.nn.Module, method: str, *, is_collective: bool, rows_of: frozen.RowsOf
-    ) -> None:
-        """Unless `is_collective`, islands keep their own buffers, and a joiner copies a state
-        holder's."""
+    def __init__(self, model: torch.nn.Module, method: str, *, rows_of: frozen.RowsOf) -> None:
         self.buffers = SharedBuffers(model)
         self.bounds = SharedBounds()
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""
-        self._method, self._is_collective = method, is_collective
+        self._method = method
         self.frozen = frozen.digests_of(model, rows_of)
         self.own_meaning: Mapping[str, str] = {}
         """This island's tokenizer and configuration, as `meaning` has them."""
@@ -115,7 +111,7 @@ class AttachedModel:
     @property
     def shares_buffers(self) -> bool:
         """Whether the memos have a part for buffers."""
-        return self._is_collective and bool(self.buffers)
+        return bool(self.buffers)
 
     def buffers_to_send(self, turn: int, *, counts: bool) -> bytes | None:
         """Returns the buffers' part of this island's memo."""
@@ -126,9 +122,7 @@ class AttachedModel:
     def merge(self, sent: Memo, heard: Sequence[Memo], weights: Sequence[float]) -> None:
         """Merges the members' buffers and bounds into the shared state."""
         self.bounds.merge(sent.bounds, [one.bounds for one in heard])
-        if not self._is_collective:
-            self.buffers.capture()
-        elif self.buffers and heard:
+        if self.buffers and heard:
             self.buffers.merge([one.buffers or b"" for one in heard], weights, sent.buffers or b"")
         elif self.buffers and sent.buffers is not None:
             logger.warning("%s cannot share buffers, so each island keeps its own", self._method)
@@ -142,6 +136,9 @@ class AttachedModel:
         facts = self.own_meaning if self._meaning is None else self._meaning
         shared |= {"meaning": facts} if facts else {}
         return shared | ({"buffers": self.buffers.to_json()} if self.buffers else {})
+
+    def on_own_restored(self) -> None:
+        """Called once a checkpoint has put this island's own buffers into the model."""
 
     def check_values(self, values: Mapping[str, Any]) -> None:
         """Raises MismatchError if the job's frozen parameters differ from this model's."""

@@ -62,7 +62,7 @@ class Books:
             answer=roll_call.encoded(self.answer) if shared.ledger.roster else None,
             report=staged.report,
             buffers=shared.attached.buffers_to_send(turn, counts=staged.weight > 0),
-            bounds=shared.attached.bounds.news() if shared.is_collective else None,
+            bounds=shared.attached.bounds.news(),
         ).fitted()
         staged.loss = self._tally.take_loss()
         if staged.weight > 0:

@@ -44,6 +44,7 @@ from atoll.rounds.saved import SavedOuter, own_tensors
 from atoll.rounds.schedule import Do, closes, round_of
 from atoll.rounds.screening.screen import Screen
 from atoll.rounds.shared import SharedOuter
+from atoll.rounds.shares import LedgerShares
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -103,7 +104,7 @@ class Rounds:
         self.schedule = schedule
         self.exchange: Exchange[Any] = exchange
         self.outer_step: OuterStep[Any] = step
-        self.shared = shared = SharedOuter(
+        self.shared = shared = (exchange.state_type or SharedOuter)(
             session, model, name, schedule, exchange, step, channel=channel, device=outer_device
         )
         exchange.open(shared)
@@ -126,7 +127,6 @@ class Rounds:
             self.pilot,
             inner,
             lambda: self.settings,
-            is_collective=exchange.is_collective,
             is_late="overlap" in schedule.identity,
         )
         self.shares = exchange.shares()
@@ -494,6 +494,11 @@ class Rounds:
     @property
     def has_data(self) -> bool:
         return self.shared.has_data
+
+    @property
+    def has_ledger(self) -> bool:
+        """Whether the islands agree on their data shares, and so on rounds and settings."""
+        return isinstance(self.shares, LedgerShares)
 
     @property
     def has_share(self) -> bool:

@@ -74,7 +74,7 @@ class Entry:
         shared, saved = self._shared, self._rounds.saved
         shared.read_checkpoint = saved.read_nearby
         self._session.attach(self.feed, shared, saved)
-        return shared.index * shared.is_collective
+        return shared.common_position
 
     def _begin_first_round(self) -> None:
         rounds = self._rounds

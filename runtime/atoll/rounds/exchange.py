@@ -61,8 +61,8 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     """Whether it accepts a Delta that exists only in `Staged.slabs`, on an accelerator."""
     needs_slabs = False
     """Whether it accepts no other, so that the host works in slabs too."""
-    is_collective = True
-    """Whether all members commit every op."""
+    state_type: type[SharedOuter] | None = None
+    """Takes the place of `SharedOuter`, which assumes that all members commit every op."""
     has_own_state = False
     """Whether `own_tensors` returns the state's vectors, which differ between islands."""
     why_on_host = why_blocking = why_no_stream = ""

@@ -67,7 +67,7 @@ class Feed:
         """Sets what this island says about its data when a round closes. A job's first members say
         it at once, and get their shares. Raises MisuseError or MismatchError."""
         rounds = self._rounds
-        if not rounds.exchange.is_collective:
+        if not rounds.has_ledger:
             check_options("NoLoCo", private=True)  # Its rule holds for any such exchange.
         if answer.claim and answer.claim.streams and rounds.exchange.why_no_stream:
             raise errors.MisuseError(rounds.exchange.why_no_stream)

@@ -341,15 +341,14 @@ class SavedOuter(SavedState):
     def restored_own(self) -> None:
         # A stop can reach one process at the end of a round, and another a step later.
         self.is_own_ahead = self.shared.island.any(Topic.STATE, self._own.is_of_mid_round)
-        is_state_own = self._exchange.has_own_state or not self._exchange.is_collective
+        is_state_own = self._exchange.has_own_state
         if is_state_own:  # restore into a buffer that no joiner is reading
             before, buffer = self._state.current[0], self._state.acquire(0)
             for kind, vector in buffer.tensors.items():  # Another method has saved none.
                 vector.copy_(before.tensors[kind])
             self._state.advance(0, buffer)
         self._own.restored(self._session.island)
-        if not self._exchange.is_collective:
-            self.shared.attached.buffers.capture()
+        self.shared.attached.on_own_restored()
         if is_state_own:
             self.shared.write_to_model()
             self.shared.publish()
@@ -384,7 +383,6 @@ class SavedOuter(SavedState):
             kinds=self.shared.kinds,
             fragments=len(self._layout.fragments),
             overlaps=self.shared.ledger.lead,
-            is_collective=self._exchange.is_collective,
             exchange=self._exchange.values(),
         )
         try:

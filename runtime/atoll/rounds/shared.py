@@ -74,7 +74,6 @@ class ExchangeState(Replayable, Protocol):
     identity: dict[str, Any]
     kinds: tuple[str, ...]
     own_bytes: float
-    is_collective: bool
     works_in_slabs: bool
     needs_slabs: bool
     why_on_host: str
@@ -87,6 +86,8 @@ class ExchangeState(Replayable, Protocol):
 
 class SharedOuter(JobState):
     """A method's outer state, round and data position, published under their op number."""
+
+    attached_type = AttachedModel
 
     def __init__(
         self,
@@ -105,8 +106,7 @@ class SharedOuter(JobState):
         self._schedule, self._exchange, self._step = schedule, exchange, step
         self.step_settings = dict(step.settings)
         """Those of the outer step, before any round has changed them."""
-        self.is_collective = exchange.is_collective
-        self.is_identical = exchange.is_collective and step.is_identical
+        self.is_identical = step.is_identical
         """Whether all members hold the same bits."""
         division = Division(session, self.island)
         layout = Layout(model, schedule.split, division)
@@ -145,9 +145,7 @@ class SharedOuter(JobState):
         checkpoints to a job that resumes."""
         self.inner_settings: Settings = {}
         self.digest = ""
-        self.attached = AttachedModel(
-            model, name, is_collective=exchange.is_collective, rows_of=division.rows_of
-        )
+        self.attached = self.attached_type(model, name, rows_of=division.rows_of)
         self._receiving: list[StateBuffer] | None = None
         self._attachments = AttachmentPublisher(lambda: session.engine)
         self.kept_sync: KeptSync | None = None
@@ -174,6 +172,11 @@ class SharedOuter(JobState):
     def inner_for_job(self) -> Settings:
         """The inner settings that a job takes over if it starts from this island's state."""
         return {} if self.session.settings.own_inner else self.inner_settings
+
+    @property
+    def common_position(self) -> int:
+        """What all processes of an island must have in common after a join."""
+        return self.index
 
     def by_fragment(self) -> list[tuple[Fragment, StateBuffer]]:
         """Returns each fragment of the model with its current state."""
@@ -216,7 +219,7 @@ class SharedOuter(JobState):
                 )
         else:
             state.give_back(fragment, exchanged.next_state or staged.buffer)
-        self.op_number += self._exchange.is_collective
+        self.op_number += 1
         self.index += 1
         self.is_model_stale = mid_step
 
@@ -390,8 +393,7 @@ class SharedOuter(JobState):
         self._check(manifest)
         if self._past is None:
             self.state.adopt_inherited()
-            is_own = self.is_collective and not self.is_identical
-            if is_own and not self._exchange.renews_theta(manifest.values):
+            if not (self.is_identical or self._exchange.renews_theta(manifest.values)):
                 return OneVersion(self.targets(manifest))
         elif self._sweep is None:
             is_filled = True

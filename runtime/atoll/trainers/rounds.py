@@ -209,7 +209,7 @@ class TrainerRounds:
 
     def _why_not_fed(self, data: TrainerData | str) -> str:
         rounds = self.method.rounds
-        if not rounds.exchange.is_collective:
+        if not rounds.has_ledger:
             return f"the islands of this {type(self.method).__name__} job keep no common ledger"
         is_stream = not isinstance(data, str) and isinstance(data.dataset, Shards)
         if is_stream and dist.is_initialized() and dist.get_world_size() != self.session.shards:
@@ -424,7 +424,7 @@ class TrainerRounds:
 
     @property
     def _has_one_model(self) -> bool:
-        return self.method.rounds.exchange.is_collective
+        return self.method.rounds.has_ledger
 
     @contextlib.contextmanager
     def paused(self, what: str) -> Iterator[None]:

@@ -41,7 +41,8 @@ print(*loaded())
 @pytest.mark.full
 def test_only_a_released_argument_loads_legacy_code():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
-    assert done.stdout == "\natoll.legacy.block_shares atoll.legacy.pairs\n", done.stderr
+    loaded = "atoll.legacy.block_shares atoll.legacy.pairs atoll.legacy.unshared_state"
+    assert done.stdout == f"\n{loaded}\n", done.stderr
 
 
 def test_the_released_module_is_there_without_a_warning(monkeypatch, recwarn):

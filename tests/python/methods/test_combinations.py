@@ -131,7 +131,7 @@ def assert_survived(job, folder):
     assert first.method.outer_parameters().isfinite().all()
     if first.method.consistency == "identical":
         assert job.unequal() == []
-    if first.method.rounds.exchange.is_collective:
+    if first.method.rounds.has_ledger:
         audited = launched.atoll("audit", folder)
         assert audited.returncode == 0, audited.stdout + audited.stderr
 

@@ -21,6 +21,7 @@ import torch
 
 from atoll.checkpoint import catalog
 from atoll.data import journal
+from atoll.legacy.unshared_state import UnsharedOuter
 from atoll.rounds.shared import SharedOuter
 from in_memory.threads import current_task
 
@@ -154,7 +155,7 @@ class Invariants(logging.Handler):
 
     def _check_state(self, rounds, epoch: int) -> None:
         shared = rounds.shared
-        if not shared.is_collective:
+        if not rounds.has_ledger:
             return
         held = {"round": shared.round, "ledger": shared.ledger, "course": shared.course}
         if shared.is_identical:
@@ -170,7 +171,7 @@ class Invariants(logging.Handler):
 
     def _check_samples(self, session) -> None:
         method = self.methods.get(session.island)
-        if method is None or not method.rounds.shared.is_collective:
+        if method is None or not method.rounds.has_ledger:
             return
         journals = {name: [*filter(self._counts, own)] for name, own in self._journals.items()}
         extent = self._journals[session.island][-1].extent
@@ -185,7 +186,7 @@ class Invariants(logging.Handler):
         if to is not None:
             self._require(shared.round == to, "nothing undone", f"round {shared.round}, not {to}")
             self._rounds.clear()
-        elif shared.is_collective:
+        elif not isinstance(shared, UnsharedOuter):
             stored = [one.key[0] for one in catalog.survey(str(self.url)) if one.is_sound]
             newest = max([0, *stored, *self._rounds.values()])
             text = f"{shared.session.island} goes on from round {shared.round} of {newest}"
@@ -210,7 +211,7 @@ class Invariants(logging.Handler):
     def before_step(self, island: str) -> None:
         rounds, schedule = self.methods[island].rounds, self._schedules[island]
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")
-        if may_be_late or not rounds.shared.is_collective:
+        if may_be_late or not rounds.has_ledger:
             return  # These islands only estimate the job's steps.
         count, steps = schedule.last_epoch, rounds.pilot.position.steps
         # A checkpoint is taken when its round's last result arrives, some steps into the next.

@@ -41,7 +41,7 @@ def assert_came_back(job, victim, times, folder):
     assert island.contributed[-1][0] >= ROUNDS
     if island.method.consistency == "identical":
         assert job.unequal() == []
-    if island.method.rounds.exchange.is_collective:
+    if island.method.rounds.has_ledger:
         audited = launched.atoll("audit", folder)
         assert audited.returncode == 0, audited.stdout + audited.stderr
 
