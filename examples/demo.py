@@ -1,10 +1,10 @@
-"""Train on three islands, kill one, add another, and print the measured effects.
+"""Train on three islands with slow links, kill one, add another, and print the measured effects.
 
     atoll demo        or        python examples/demo.py
 
-All processes are real, and started as a user would start them. The exit status is 0 only if the
-validation loss fell, all islands' outer parameters stayed equal, every sample was used exactly once
-per pass, and nothing hung.
+The method is atoll.Auto with its defaults. All processes are real, and started as a user would
+start them. The exit status is 0 only if the validation loss fell, all islands' shared parameters
+stayed equal, every sample was used exactly once per pass, and nothing hung.
 """
 
 from __future__ import annotations
@@ -39,8 +39,15 @@ STOP_S = 5.0  # from SIGTERM to SIGKILL
 # The longest time without progress: fifty rounds, or ten times an island's start-up.
 STALL_S = 60.0
 
-# A pass over this much data takes about four fifths of the run, so one full pass can be audited.
-MAX_BYTES = 2_500_000
+# What each island may send: an exchange then takes a third of a second. A joiner needs up to 40
+# such rounds to start and fetch the state, so a shorter run gets a fast link and long rounds.
+BANDWIDTH = "3mbit"
+ROUNDS = 100
+SHORT_RUN_SYNC_EVERY = 20
+
+# Two cores get through about one pass over this much data. A fast machine takes more steps in a
+# round, and would overfit less data.
+MAX_BYTES = 1_000_000
 BLOCK = 64  # the default of train_gpt.py
 
 
@@ -53,7 +60,7 @@ def arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--rounds", type=int, default=60, help="outer steps (60)")
+    add("--rounds", type=int, default=ROUNDS, help=f"rounds to train ({ROUNDS})")
     add("--seed", type=int, help="seed for the kill's time and victim (random)")
     add("--out", type=Path, default=HERE.parent / "build-demo", help="folder for plot and logs")
     add("--deadline-s", type=float, default=math.inf, help="fail after this time (never)")
@@ -151,15 +158,19 @@ class Demo:
         self._random = random.Random(self.seed)
         self._deadline_s = time.time() + args.deadline_s
         self._show_every = max(1, args.rounds // 10)
-        self._next_shown = 0
+        self._next_shown, self._members = 0, ""
         self._losses: dict[str, float] = {}  # each island's last reported loss
         options = {
             "--rounds": args.rounds,
             "--max-bytes": MAX_BYTES,
+            "--eval-every": 2,
         }
+        self._link = ["--max-rate", BANDWIDTH] if args.rounds >= ROUNDS else []
+        if not self._link:
+            options["--sync-every"] = SHORT_RUN_SYNC_EVERY
         script = [os.path.relpath(HERE / "train_gpt.py")]
         self._script = script + [str(word) for pair in options.items() for word in pair]
-        run = ["atoll", "run", "--standalone", "--islands", "3", "--max-restarts", "0"]
+        run = ["atoll", "run", "--standalone", "--islands", "3", *self._link, "--max-restarts", "0"]
         self.job = Process(command=[*run, *self._script], folder=self.out / "job")
         self.joiner: Process | None = None
         self.killed, self.killed_at_s, self._kill_due_s = "", 0.0, 0.0
@@ -184,7 +195,9 @@ class Demo:
             raise DemoFailed("it takes too long: --deadline-s has passed")
         steps = [e.time_s for e in self.job.events if e.kind in {"started", "view", "round"}]
         if now_s - max(steps, default=self.job.began_s) > STALL_S:
-            raise DemoFailed(f"it hangs: no view and no round for {STALL_S:.0f} s")
+            raise DemoFailed(
+                f"it hangs: no island has joined and no round has ended for {STALL_S:.0f} s"
+            )
 
     def stop(self) -> None:
         for process in self._processes():
@@ -202,11 +215,11 @@ class Demo:
         done = max(
             (event.fields["round"] for event in of_kind(self.job.events, "round")), default=0
         )
-        if not self._kill_due_s and done >= self.rounds // 3:
+        if not self._kill_due_s and done >= max(3, self.rounds // 6):
             self._kill_due_s = time.time() + self._random.random() * self._round_s()
         if self._kill_due_s and not self.killed and time.time() >= self._kill_due_s:
             self._kill()
-        if self.joiner is None and self.killed and done >= 2 * self.rounds // 3:
+        if self.joiner is None and self.killed and done >= self.rounds // 4:
             self._join()
 
     def _is_finished(self) -> bool:
@@ -231,7 +244,8 @@ class Demo:
 
     def _join(self) -> None:
         address = of_kind(self.job.events, "listening")[0].fields["address"]
-        run = ["atoll", "run", "--join", address, "--threads", "1", "--max-restarts", "0"]
+        run = ["atoll", "run", "--join", address, "--threads", "1", *self._link]
+        run += ["--max-restarts", "0"]
         self.joiner = Process(command=[*run, *self._script], folder=self.out / "joiner")
         self.joiner.start()
         self._print(self.joiner.began_s, f"*** atoll run --join {address} {self._script[0]} ...")
@@ -242,7 +256,11 @@ class Demo:
         match event.kind:
             case "view" if not self._is_finished():
                 members = ", ".join(event.fields.get("members", ["(members not known)"]))
-                self._print(event.time_s, f"view {event.fields['epoch']}: {members}")
+                if members != self._members:  # A measurement of the links gives a new view too.
+                    self._members = members
+                    self._print(event.time_s, f"training together: {members}")
+            case "choice":
+                self._print(event.time_s, f"Auto: {event.fields['message']}")
             case "report":
                 number, loss = event.fields["round"], event.fields["validation_loss"]
                 # Reports repeat the last loss until there is a new one.

@@ -30,9 +30,9 @@ def plot(run: Run, block: int, path: Path) -> None:
             axis.axvline(run.joiner_began_s - start_s, color=BLUE, linestyle="--")
         axis.grid(alpha=0.3)
         axis.spines[["top", "right"]].set_visible(False)
-    _label(axes[0], run.killed_at_s - start_s, f"SIGKILL {run.killed}", ORANGE)
+    _label(axes[0], run.killed_at_s - start_s, 0.97, f"SIGKILL {run.killed}", ORANGE)
     if run.joiner_began_s:
-        _label(axes[0], run.joiner_began_s - start_s, "one more is started", BLUE)
+        _label(axes[0], run.joiner_began_s - start_s, 0.9, "one more is started", BLUE)
     axes[-1].set_xlabel("seconds")
     figure.suptitle("Three islands, one is killed, one joins")
     figure.savefig(path, dpi=120)
@@ -57,7 +57,7 @@ def _plot_losses(axis: Axes, run: Run, start_s: float) -> None:
         [run.validation[number] for number in numbers],
         color=BLUE,
         marker=".",
-        label="validation, outer parameters",
+        label="validation, shared parameters",
     )
     axis.set_ylabel("loss, nats a byte")
     axis.legend(frameon=False)
@@ -71,7 +71,7 @@ def _plot_members(axis: Axes, run: Run, start_s: float) -> None:
         end = max(event.time_s for event in run.events) - start_s
         axis.step([*times, end], [*sizes, sizes[-1]], where="post", color=BLUE)
         axis.set_yticks(range(max(sizes) + 1))
-    axis.set_ylabel("members")
+    axis.set_ylabel("islands")
 
 
 def _plot_throughput(axis: Axes, run: Run, block: int, start_s: float) -> None:
@@ -81,10 +81,10 @@ def _plot_throughput(axis: Axes, run: Run, block: int, start_s: float) -> None:
     axis.set_ylabel("1000 tokens/s")
 
 
-def _label(axis: Axes, at: float, text: str, color: str) -> None:
+def _label(axis: Axes, at: float, height: float, text: str, color: str) -> None:
     axis.annotate(
         text,
-        (at, 0.97),
+        (at, height),
         xycoords=("data", "axes fraction"),
         xytext=(4, 0),
         textcoords="offset points",

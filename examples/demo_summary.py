@@ -51,7 +51,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    """The median and the expected bytes sent per island and round, in a view of `islands`."""
+    """The median bytes sent per island and round among `islands`, and those `expected` in fp32."""
 
     islands: int
     sent: float
@@ -125,7 +125,7 @@ def throughput(entries: Sequence[Entry], block: int) -> list[tuple[float, float]
 
 
 def traffic(events: Sequence[Event], parameters: int) -> list[Traffic]:
-    """Compare the bytes that islands sent in a round with those that an all-reduce needs.
+    """Compare the bytes that islands sent in a round with those of an all-reduce in fp32.
 
     With both the ring and the direct plan, each of N islands sends 2 (N - 1) / N times its vector.
     """
@@ -196,7 +196,7 @@ def summarize(run: Run) -> Summary:
     if not losses[3] < losses[1] < losses[0]:
         failures.append("the validation loss did not fall")
     if run.rounds not in run.validation:
-        failures.append("the last outer parameters were not evaluated")
+        failures.append("the last shared parameters were not evaluated")
     if not contributions:
         failures.append("the joiner contributed to no round")
     return Summary(
@@ -229,7 +229,7 @@ def table(run: Run, summary: Summary) -> str:
     used = sum(s.audit.positions.values())
     rows = [
         ("validation loss", "{:.3f} -> {:.3f} | kill | {:.3f} -> {:.3f}".format(*s.losses)),
-        ("kill to view", f"{s.kill_to_view_s:.2f} s until the survivors have a new view"),
+        ("kill to recovery", f"{s.kill_to_view_s:.2f} s until the others go on without it"),
         (
             "kill to round",
             f"{s.kill_to_round_s:.2f} s until the next outer step; a round took {s.round_s:.2f} s",
@@ -244,14 +244,14 @@ def table(run: Run, summary: Summary) -> str:
         (
             f"sent, {t.islands} islands",
             f"{t.sent / 1e6:.3f} MB by each in a round; "
-            f"2(N-1)/N x {run.parameters:,} x 4 bytes = {t.expected / 1e6:.3f} MB",
+            f"in fp32 it would be {t.expected / 1e6:.3f} MB",
         )
         for t in s.traffic
     ]
     same = "BROKEN" if parity_failures(run.journals) else "equal"
     rows += [
         (
-            "outer parameters",
+            "shared parameters",
             f"{same}: {states} states of {len(run.journals)} islands in {s.audit.rounds} rounds, "
             f"the last {s.digest[:12]}",
         ),

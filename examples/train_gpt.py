@@ -1,4 +1,4 @@
-"""Train a byte-level GPT on Python's standard library with DiLoCo, or another method.
+"""Train a byte-level GPT on Python's standard library with atoll.Auto, or another method.
 
 Alone:                python examples/train_gpt.py
 As three islands:     atoll run --standalone --islands 3 examples/train_gpt.py
@@ -19,6 +19,7 @@ from torch.utils.data import default_collate
 import atoll
 
 METHODS = {
+    "auto": ("Auto", {}),
     "diloco": ("DiLoCo", {}),
     "diloco-int8": ("DiLoCo", {"codec": "int8"}),
     "delayed": ("DiLoCo", {"overlap": "delayed"}),
@@ -35,9 +36,9 @@ def arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--method", choices=METHODS, default="diloco", help="see docs/methods.md")
+    add("--method", choices=METHODS, default="auto", help="see docs/methods.md (auto)")
     add("--rounds", type=int, default=100, help="outer steps to train for (100)")
-    add("--sync-every", type=int, default=20, help="inner steps between two outer steps (20)")
+    add("--sync-every", type=int, help="inner steps in a round (20; auto chooses them)")
     add("--batch-size", type=int, default=16, help="sequences in an island's batch (16)")
     add("--lr", type=float, default=5e-4, help="learning rate of the inner AdamW (0.0005)")
     add("--layers", type=int, default=3, help="(3)")
@@ -83,10 +84,12 @@ def main() -> None:
         kind, options = METHODS[args.method]
         if kind == "StreamingDiLoCo":
             options = {**options, "fragments": min(4, args.layers)}
-        outer = getattr(atoll, kind)(session, model, inner, sync_every=args.sync_every, **options)
+        if args.sync_every is not None or kind != "Auto":
+            options = {**options, "sync_every": 20 if args.sync_every is None else args.sync_every}
+        outer = getattr(atoll, kind)(session, model, inner, **options)
 
         def report_validation() -> None:
-            # Evaluate the outer parameters. With overlap, the model's own differ from them.
+            # Evaluate the shared parameters. With overlap, the model's own differ from them.
             with outer.shared_weights():
                 loss = evaluate(model, x_held_out, y_held_out)
             session.report(validation_loss=loss)
@@ -104,11 +107,11 @@ def main() -> None:
             inner.zero_grad()
             outer.step(loss)
 
-            due = outer.round % args.eval_every == 0 or outer.round == args.rounds
+            due = outer.round % args.eval_every == 0 and outer.round < args.rounds
             if outer.just_synced and session.rank == 0 and due:
                 report_validation()
-        if args.method in ("streaming", "delayed", "eager") and session.rank == 0:
-            report_validation()  # now including the last overlapped exchange
+        if session.rank == 0:
+            report_validation()  # the final model, with any exchange that overlapped the last steps
 
 
 if __name__ == "__main__":

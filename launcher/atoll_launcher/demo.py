@@ -12,7 +12,11 @@ from atoll_launcher.shipped import shipped
 
 @click.command()
 @click.option(
-    "--rounds", type=click.IntRange(min=9), default=60, show_default=True, help="Rounds to train."
+    "--rounds",
+    type=click.IntRange(min=9),
+    default=100,
+    show_default=True,
+    help="Rounds to train. Fewer than the default run on fast links, with 20 steps each.",
 )
 @click.option(
     "--out",
@@ -22,6 +26,6 @@ from atoll_launcher.shipped import shipped
     help="Folder for the logs and the plot.",
 )
 def demo(rounds: int, out: str) -> None:
-    """Train a small GPT on three islands here, kill one, add another, and check the result."""
+    """Train a small GPT with Auto on three islands here, kill one, add one, and check it all."""
     script = shipped("examples/demo.py")
     os.execv(sys.executable, [sys.executable, str(script), f"--rounds={rounds}", f"--out={out}"])

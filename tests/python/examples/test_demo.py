@@ -59,6 +59,9 @@ def test_one_island_is_killed_and_one_joins(play, monkeypatch, tmp_path):
     assert os.environ["ATOLL_COORDINATOR"] == "elsewhere:1"
     killed = next(line for line in output.splitlines() if "SIGKILL" in line)
     assert "--seed 1" in killed
+    assert "--max-rate 3mbit" in output
+    assert "--sync-every" not in output, "Auto chooses it"
+    assert "Auto: 3 islands average" in output
     assert "none twice, none lost" in output
     assert "equal: " in output
     assert (tmp_path / "demo.png").stat().st_size > 10_000
@@ -79,7 +82,7 @@ def test_a_hanging_job_fails_and_leaves_no_process(play, monkeypatch, tmp_path):
     monkeypatch.setattr(demo, "STALL_S", 5.0)  # longer than a process takes to start
     status, _, errors = play(fault="hang")
     assert status == 1
-    assert "FAILED: it hangs: no view and no round for 5 s" in errors
+    assert "FAILED: it hangs: no island has joined and no round has ended for 5 s" in errors
     assert islands_alive(tmp_path) == []
 
 

@@ -168,7 +168,7 @@ def test_throughput_counts_committed_samples():
         ),
         pytest.param(
             replace(RUN, validation={0: 5.0, 1: 3.0, 4: 2.2}),
-            "the last outer parameters were not evaluated",
+            "the last shared parameters were not evaluated",
             id="the last loss is not known",
         ),
     ],
