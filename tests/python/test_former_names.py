@@ -26,6 +26,13 @@ def test_a_moved_module(former):
     assert module is importlib.import_module(MOVED[former])
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_former_name_is_found_in_its_former_module():
+    assert pkgutil.resolve_name("atoll.checkpoint.island_checkpoints:Turns")
+    assert pkgutil.resolve_name("atoll.control.membership:Membership")
+    assert pkgutil.resolve_name("atoll.state.tensors:SharedTensors")
+
+
 def test_a_moved_module_is_found_through_its_former_package():
     program = "from atoll.methods.island import slices, vote; print(slices.__name__, vote.__name__)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

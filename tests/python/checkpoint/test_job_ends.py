@@ -225,7 +225,7 @@ def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
         assert resumed.log().count("goes on with the moments of round 2") == 1
 
 
-@pytest.mark.full
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("kind", "flags"), [full("DiLoCo", ""), ("DiLoCo", "--nproc-per-node=2"), ("replicas", "")]
 )

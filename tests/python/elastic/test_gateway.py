@@ -217,7 +217,6 @@ def test_a_method_does_what_it_does_on_ordinary_islands(method, options, tmp_pat
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.full
 def test_a_gateway_gives_values_to_a_compiled_model_on_the_meta_device():
     with torch.device("meta"):
         model, names = make_model(), set()

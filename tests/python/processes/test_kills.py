@@ -30,6 +30,14 @@ def test_islands_are_killed_at_random(tmp_path, plan, method, seed):
     check_kills(tmp_path, kills=3, seed=seed, plan=plan, method=method)
 
 
+@pytest.mark.parametrize("method", ["sparse", "muloco", "local", "desloc"])
+def test_each_other_method_survives_a_kill(tmp_path, method):
+    options = Options(islands=2, kills=1, elements=20_000, samples=100, pause_s=0.1, method=method)
+    outcome = run(options, tmp_path)
+    assert outcome.problems == [], (tmp_path / "launcher.log").read_text()[-4000:]
+    assert len(outcome.recoveries_s) == 1
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")

@@ -17,6 +17,9 @@ METHODS: dict[str, tuple[str, dict[str, Any]]] = {
     "delayed": ("DiLoCo", {"overlap": "delayed", "codec": "int8"}),
     "streaming": ("StreamingDiLoCo", {"fragments": 2, "delay_steps": 1}),
     "sparse": ("SparseLoCo", {}),
+    "muloco": ("MuLoCo", {}),
+    "local": ("LocalSGD", {}),
+    "desloc": ("DesLoc", {}),
 }
 
 
@@ -65,10 +68,11 @@ def main() -> None:
     args = parser.parse_args()
 
     model = Blocks(args.elements).to(args.device)
-    inner = torch.optim.SGD(model.parameters(), lr=1e-3)
+    optimizer = torch.optim.Adam if args.method == "desloc" else torch.optim.SGD
+    inner = optimizer(model.parameters(), lr=1e-3)
     with atoll.join() as session:
         kind, settings = METHODS[args.method]
-        chosen = {"plan": args.plan, **settings} if kind != "SparseLoCo" else settings
+        chosen = settings | ({"plan": args.plan} if "DiLoCo" in kind else {})
         outer = getattr(atoll, kind)(session, model, inner, sync_every=args.sync_every, **chosen)
         for batch in batches(session, args):
             scale = 1.0 + batch.mean() / args.samples

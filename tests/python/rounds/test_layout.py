@@ -84,3 +84,5 @@ def test_unsupported_models_are_refused():
         Layout(torch.nn.Linear(2, 2).double())
     with pytest.raises(errors.MisuseError, match="no trainable parameter"):
         Layout(torch.nn.ReLU())
+    with pytest.raises(errors.MisuseError, match="in this process's shard"):
+        Layout(torch.nn.ParameterList([torch.empty(0)]))

@@ -146,6 +146,20 @@ def test_a_follower_yields_to_an_exchange(stack):
     assert_same(coming.result(DEADLINE_S)[1], process.member.theta)
 
 
+def test_a_version_does_not_pay_for_an_exchange_before_its_offer(stack, monkeypatch):
+    seen = []
+
+    def rate(*, own, **_):
+        seen.append(own)
+        return 0.0
+
+    monkeypatch.setattr(serving, "rate_for_followers", rate)
+    job = Job(stack)
+    job.process("a", width=8).traffic = 2e6
+    job.next_of(job.follower()).result(DEADLINE_S)
+    until(lambda: 0 in seen, "a rate that no earlier traffic has lowered")
+
+
 def test_shards_that_answer_with_different_rounds_agree_on_a_later_one(stack):
     job = Job(stack)
     ahead, behind = (job.process("a", width=8, shard=n, shards=2) for n in (0, 1))

@@ -123,7 +123,7 @@ def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make
     assert after == pytest.approx({step: unbroken[step] for step in range(len(before), 30)})
 
 
-@pytest.mark.full
+@pytest.mark.sampled("length1")
 @pytest.mark.parametrize("length", [{"epochs": 2}, {"epochs": 3, "max_steps": 20}])
 def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     from atoll_launcher.main import main

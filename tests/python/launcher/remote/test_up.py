@@ -370,7 +370,6 @@ def test_sigterm_makes_all_hosts_leave_gracefully(launch, sshd, tmp_path):
     assert connections(tmp_path) == []
 
 
-@pytest.mark.full
 @pytest.mark.processes
 def test_a_host_that_does_not_leave_in_time_is_named(launch, sshd, tmp_path):
     deaf = tmp_path / "train.py"
