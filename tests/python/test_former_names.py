@@ -31,6 +31,7 @@ def test_a_former_name_is_found_in_its_former_module():
     assert pkgutil.resolve_name("atoll.checkpoint.island_checkpoints:Turns")
     assert pkgutil.resolve_name("atoll.control.membership:Membership")
     assert pkgutil.resolve_name("atoll.state.tensors:SharedTensors")
+    assert pkgutil.resolve_name("atoll.replicas.combining:Combining.taken")
 
 
 def test_a_moved_module_is_found_through_its_former_package():

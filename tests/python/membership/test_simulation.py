@@ -12,7 +12,7 @@ from atoll.sim.checks import Violation
 from atoll.sim.run import simulate
 from variants import full
 
-SEEDS = 300  # `make test` runs two blocks of them, and `make simulate` 10,000.
+SEEDS = 300  # `make test` runs one block of them, and `make simulate` 10,000.
 BLOCK = 50
 REGRESSION_SEEDS = [
     548,

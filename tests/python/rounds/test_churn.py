@@ -39,7 +39,6 @@ DIVERGENT = {
 
 
 def methods_but(*names: str) -> list:
-    """`make test` gives each method joins, deaths or both."""
     return [full(name) if name in names else name for name in METHODS]
 
 

@@ -28,11 +28,6 @@ LIBRARIES = (
         "peft",
     ),
 )
-FULL = {
-    *("autoencoder", "contrastive", "frozen_later", "scales", "unit_rows"),
-    *("by_hand", "one_cycle", "own_batches"),
-}
-"""`make test` has another row of the same kind, or a test of the method for the same behaviour."""
 AT_ONCE = 3
 """A job mostly waits for its islands to start and to restart."""
 
@@ -77,9 +72,7 @@ def samples_of(*notes):
 
 @pytest.mark.sampled("gan", "unnamed_norm", "no_outer_step")
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.full] * (name in FULL)) for name in SCRIPTS]
-)
+@pytest.mark.parametrize("name", SCRIPTS)
 def test_script(name, runs):
     script, (folder, future) = SCRIPTS[name], runs[name]
     code, output, audit = future.result()
