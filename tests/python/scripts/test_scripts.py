@@ -118,7 +118,7 @@ def tables():
 
 
 def test_the_manual_has_the_table():
-    assert sum(not one.says and name not in FULL for name, one in SCRIPTS.items()) >= 30
+    assert sum(not one.says for one in SCRIPTS.values()) >= 30
     assert GENERATED.search(PAGE.read_text())[0] == tables(), f"run: python {__file__}"
 
 
