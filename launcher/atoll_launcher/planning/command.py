@@ -44,8 +44,8 @@ from atoll.collectives.options import PLANS
 @click.option(
     "--tokens",
     metavar="N",
-    help="Tokens of the whole run: 20B. With --node, up to 1M mean --pass-tokens.  [default: 20 a "
-    "parameter]",
+    help="Tokens of the whole run: 20B. With --node, a value up to 1M counts as --pass-tokens.  "
+    "[default: 20 a parameter]",
 )
 @click.option(
     "--batch",

@@ -34,9 +34,7 @@ def _figures(values: Any) -> dict[m.PeerId, m.LinkFigures]:
     figures = {}
     for v in values:
         for number in (v.rate_bytes_per_s, v.rtt_s):
-            fields.require(
-                0 < number < math.inf, "a link's rate or round trip that is no such thing"
-            )
+            fields.require(0 < number < math.inf, "an impossible bandwidth or round trip of a link")
         figures[fields.peer_id(v.peer_id)] = m.LinkFigures(
             rate_bytes_per_s=v.rate_bytes_per_s, rtt_s=v.rtt_s
         )

@@ -195,7 +195,7 @@ def pb_relay_address(address: m.RelayAddress | None) -> pb.RelayAddress | None:
 def report(value: Any) -> m.Report:
     """Parses a peer's report. Rates and times must be finite and not negative."""
     for rate in (value.tokens_per_s, value.sync_s, value.round_s):
-        require(math.isfinite(rate) and rate >= 0, "a rate or a time that is no number")
+        require(math.isfinite(rate) and rate >= 0, "a throughput or a time that is not a number")
     require(value.metrics_port < 65536, f"port {value.metrics_port}")
     return m.Report(
         round=value.round,

@@ -41,7 +41,7 @@ class RoundAudit:
             return is_new
         if not self._by_shard:
             for number in range(self._last_counted + 1, entry.round):
-                self._report(f"round {number}: nobody has it")
+                self._report(f"round {number}: no journal has it")
             self._by_shard[entry.shard] = (journal, entry)
             self._last_counted = max(0, entry.round)
             self.rounds += 1

@@ -135,7 +135,9 @@ class HostCalls:
     ) -> None:
         """Gathers each rank's `source` into `outputs[rank]`. Sizes may differ between ranks."""
         check_same([*outputs], source, "all-gather")
-        check_count("outputs", source, outputs[self._group.rank].numel(), "that is this rank's")
+        check_count(
+            "outputs", source, outputs[self._group.rank].numel(), "this rank's output has that many"
+        )
         view = flat_view(outputs)
         rows = source.new_empty(sum(tensor.numel() for tensor in outputs)) if view is None else view
         counts = [tensor.numel() for tensor in outputs]
@@ -147,7 +149,7 @@ class HostCalls:
     def all_gather_single(self, batch: Batch, output: torch.Tensor, source: torch.Tensor) -> None:
         """Concatenates the members' sources into `output`."""
         check_same([output], source, "all-gather")
-        reason = f"everybody of {self._group.size} has {source.numel()}"
+        reason = f"each of {self._group.size} ranks has {source.numel()}"
         check_count("output", output, source.numel() * self._group.size, reason)
         self._start_all_gather(batch, make_contiguous(source), batch.receive_buffer(output))
 
@@ -158,7 +160,7 @@ class HostCalls:
         check_same([output], inputs[0], "reduce-scatter")
         check_same(inputs, inputs[0], "reduce-scatter")
         counts = [tensor.numel() for tensor in inputs]
-        check_count("output", output, counts[self._group.rank], "that is this rank's input")
+        check_count("output", output, counts[self._group.rank], "this rank's input has that many")
         if len(set(counts)) == 1:
             self.reduce_scatter_single(batch, output, flatten([*inputs]), rule)
             return
@@ -172,7 +174,7 @@ class HostCalls:
         """Works like `reduce_scatter`, with equal parts concatenated in `source`."""
         check_same([output], source, "reduce-scatter")
         size, rank = self._group.size, self._group.rank
-        reason = f"each of {size} gets {output.numel()}"
+        reason = f"each of {size} ranks gets {output.numel()}"
         check_count("input", source, output.numel() * size, reason)
         send_buffer = rule.source(source)
         if rule.fold is not None:
@@ -212,7 +214,10 @@ class HostCalls:
         check_same([*outputs, *inputs], inputs[0], "all-to-all")
         own_rank = self._group.rank
         check_count(
-            "output", outputs[own_rank], inputs[own_rank].numel(), "that is what stays here"
+            "output",
+            outputs[own_rank],
+            inputs[own_rank].numel(),
+            "this rank sends that many to itself",
         )
         self._transfer(batch, self._by_other_rank(inputs), self._by_other_rank(outputs))
         self._copy_own_part(outputs[own_rank], inputs[own_rank])
@@ -220,7 +225,7 @@ class HostCalls:
     def all_to_all_single(self, batch: Batch, output: torch.Tensor, source: torch.Tensor) -> None:
         """Works like `all_to_all`, with equal parts concatenated in `source` and `output`."""
         check_same([output], source, "all-to-all")
-        check_count("output", output, source.numel(), "that is what the input has")
+        check_count("output", output, source.numel(), "the input has that many")
         send_buffer, target = make_contiguous(source), batch.receive_buffer(output)
         if overlap(send_buffer, target):
             send_buffer = send_buffer.clone()
@@ -253,7 +258,7 @@ class HostCalls:
             self._transfer(batch, {root: source}, {})
             return
         check_same(outputs, source, "gather")
-        check_count("output", outputs[root], source.numel(), "that is what stays here")
+        check_count("output", outputs[root], source.numel(), "this rank sends that many to itself")
         self._transfer(batch, {}, self._by_other_rank(outputs))
         self._copy_own_part(outputs[root], source)
 
@@ -266,7 +271,7 @@ class HostCalls:
             self._transfer(batch, {}, {root: output})
             return
         check_same(inputs, output, "scatter")
-        check_count("output", output, inputs[root].numel(), "that is what stays here")
+        check_count("output", output, inputs[root].numel(), "this rank sends that many to itself")
         self._transfer(batch, self._by_other_rank(inputs), {})
         self._copy_own_part(output, inputs[root])
 

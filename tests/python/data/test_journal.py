@@ -92,7 +92,7 @@ def test_streams_are_audited_by_shard():
     ]
     result = audit({"a": good, "b": good[1:]}, shards=2, passes=1)
     assert (result.problems, result.positions) == ((), {0: 5})
-    assert audit({"a": good[1:]}, shards=2, passes=0).problems == ("round 1: nobody has it",)
+    assert audit({"a": good[1:]}, shards=2, passes=0).problems == ("round 1: no journal has it",)
     lost = audit(
         {"a": [good[0], read_by(2, ShardPiece(place=0, start=3, count=2, length=5))]},
         shards=2,
@@ -112,7 +112,7 @@ def test_streams_are_audited_by_shard():
 
 
 def test_a_missing_round_is_reported():
-    assert audit({"a": GOOD[1:]}, samples=10, passes=0).problems == ("round 1: nobody has it",)
+    assert audit({"a": GOOD[1:]}, samples=10, passes=0).problems == ("round 1: no journal has it",)
 
 
 def test_a_truncated_last_line_is_ignored(tmp_path):
