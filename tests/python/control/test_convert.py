@@ -138,7 +138,7 @@ def test_coordinator_messages_round_trip(message):
             ),
             "named twice",
         ),
-        (pb.PeerMessage(report=pb.Report(sync_s=math.inf)), "no number"),
+        (pb.PeerMessage(report=pb.Report(sync_s=math.inf)), "not a number"),
         (pb.PeerMessage(report=pb.Report(phase="x" * 300)), "300 characters"),
     ],
 )
