@@ -50,7 +50,7 @@ def prepare(scale: Scale, folder: Path) -> Path:
 def load(
     path: Path, scale: Scale, *, site: int, sites: int, apart: float
 ) -> tuple[TensorDataset, list[torch.Tensor]]:
-    """Returns the rows to train on, and the held-out tokens and classes.
+    """Returns the rows to train on, and the held-out inputs and targets.
 
     With `apart`, that part of each class lies at one site, and a site gets only its own rows.
     """
@@ -58,7 +58,11 @@ def load(
     if apart:
         is_apart = torch.rand(len(rows), generator=torch.Generator().manual_seed(0)) < apart
         rows = rows[torch.where(is_apart, rows[:, -1], torch.arange(len(rows))) % sites == site]
-    return TensorDataset(rows[:, :-1], rows[:, -1]), [held_out[:, :-1], held_out[:, -1]]
+
+    def inputs_and_targets(part: torch.Tensor) -> list[torch.Tensor]:
+        return [part[:, :-1], part[:, -1]] if scale.classifies else [part[:, :-2], part[:, 1:-1]]
+
+    return TensorDataset(*inputs_and_targets(rows)), inputs_and_targets(held_out)
 
 
 class Classifier(torch.nn.Module):

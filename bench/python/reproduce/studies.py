@@ -16,7 +16,7 @@ class Arm:
         third: One island runs at a third of the others' speed.
         longer: A factor on the run's steps and tokens.
         inner: "adamw", "muon", or "damped": AdamW with the damping that `Auto` gives its islands.
-        apart: The part of each class of `sections` that lies at one site.
+        apart: The part of each class, or each kind of text, that lies at one site.
     """
 
     method: str
@@ -107,6 +107,7 @@ class Scale:
         model: Options of examples/pretrain.py, or "full" or "lora" to fine-tune `pretrained`.
         batch: Sequences in one step of all islands together.
         classifies: The task is that of sections.py, and not to predict text.
+        has_kinds: The text is that of kinds.py.
     """
 
     model: str
@@ -119,6 +120,7 @@ class Scale:
     evaluations: int = 8
     text_mb: int = 0
     classifies: bool = False
+    has_kinds: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,6 +225,7 @@ LADDER = {
     "width-256": _rung(_of_width(256), 2e-3),
     "width-512": _rung(_of_width(512), 1e-3, seeds=1),
     "width-768": _rung(_of_width(768), 1e-3, seeds=1),
+    "kinds": _rung(replace(_of_width(64), has_kinds=True, text_mb=8), 8e-3, "line-30-apart"),
     "sections": _rung(_SECTIONS, 1e-3, "line-30-apart"),
     "sections-lora": _rung(replace(_SECTIONS, model="lora"), 4e-3),
 }

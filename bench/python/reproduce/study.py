@@ -1,6 +1,6 @@
 """Compares methods in real jobs: a coordinator and one process for each island, on this machine.
 
-    study.py width-128       a rung of the ladder: also 64 to 768, sections and sections-lora
+    study.py width-128       a rung of the ladder: also 64 to 768, kinds, sections, sections-lora
     study.py lines           0.13 M parameters on slow lines, three minutes of one core a job
     study.py small           0.13 M parameters, every method, a minute a job on two cores
     study.py deeper          2 M parameters and 6 M tokens, half an hour of one core a job
@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path += [str(ROOT / one) for one in ("examples", "bench/python")]
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # ruff: noqa: E402
+import kinds
 import ladder
 import sections
 import summary
@@ -125,6 +126,8 @@ def main() -> int:
     if trials := trials_of(study):
         if study.scale.classifies:
             tokens = sections.prepare(study.scale, arguments.cache)
+        elif study.scale.has_kinds:
+            tokens = kinds.prepare(study.scale, arguments.cache)
         else:
             tokens = text.prepare(arguments.text, study.scale, arguments.cache)
         how = {"jobs": max(1, arguments.jobs), "compiles": arguments.compile}

@@ -28,7 +28,7 @@ def prepare(sources: Sequence[Path], scale: Scale, folder: Path) -> Path:
     path = folder / f"tokens-{hashlib.sha256(key.encode()).hexdigest()[:12]}.npy"
     if path.exists():
         return path
-    text = _read(sources or _installed(scale), scale.text_mb * 10**6)
+    text = read(sources or _installed(scale), scale.text_mb * 10**6)
     print(f"making tokens of {len(text):,} bytes of text", flush=True)
     if scale.pretrained:
         from transformers import AutoTokenizer
@@ -58,13 +58,13 @@ def _installed(scale: Scale) -> list[Path]:
     return [*map(Path, (*map(sysconfig.get_path, ("purelib", "stdlib")), "/usr/include"))]
 
 
-def _read(folders: Sequence[Path], max_bytes: int) -> bytes:
+def read(folders: Sequence[Path], max_bytes: int, endings: tuple[str, ...] = SUFFIXES) -> bytes:
     """Concatenates distinct files, shuffled by the hashes of their names."""
     names = {
         hashlib.sha256(os.fsencode(path.relative_to(root))).digest(): path
         for root in folders
         for folder, _, files in os.walk(root)
-        for path in (Path(folder, name) for name in files if name.endswith(SUFFIXES))
+        for path in (Path(folder, name) for name in files if name.endswith(endings))
     }
     if not names:
         raise SystemExit(f"no source files in {', '.join(map(str, folders))}")

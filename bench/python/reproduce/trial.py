@@ -109,7 +109,7 @@ def main(
     scale, arm = trial.scale, trial.arm
     os.environ["LOCAL_RANK"] = str(number)
     device = pretrain.join_processes()
-    if scale.classifies:
+    if scale.classifies or scale.has_kinds:
         data, held = sections.load(tokens, scale, site=number, sites=arm.islands, apart=arm.apart)
     else:
         data, validation = atoll.TokenFiles(tokens, scale.length, targets=True).split(HELD_OUT)
