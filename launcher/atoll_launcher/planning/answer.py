@@ -367,7 +367,12 @@ def _assumed(answer: Answer) -> Mapping[str, str]:
         f"{steps or f'{found.exchange_steps:.1f}'} steps, and the sites compute for "
         f"{100 * found.auto.compute_utilization:.0f} % of the time. They {doing} ({settings})"
     )
-    return {**answer.question.assumed, "method": method}
+    assumed = {**answer.question.assumed, "method": method}
+    if (places := len(set(answer.question.request.network.site))) < answer.sites:
+        assumed["islands"] = (
+            f"each of the {answer.sites:,} counts as a site here, though --links has {places:,}"
+        )
+    return assumed
 
 
 def _span(*hours: float) -> str:

@@ -183,6 +183,14 @@ def test_a_mixture_of_experts_by_its_sizes_takes_about_as_long_as_by_its_config(
     assert named["hours"] == pytest.approx(exact["hours"], rel=0.15)
 
 
+def test_the_answer_says_that_it_counts_a_files_islands_as_sites(run_cli, tmp_path):
+    site = '[[site]]\nname = "{}"\nislands = {}\nlink = "500mbit,80ms"\n'
+    (tmp_path / "sites.toml").write_text(site.format("a", 2) + site.format("b", 1))
+    run = f"--model 3B --gpus 8xH100 --tokens 60B --links {tmp_path / 'sites.toml'}"
+    said = " ".join(run_cli("plan", *run.split())[1].split())
+    assert "each of the 3 counts as a site here, though --links has 2" in said
+
+
 def test_unequal_sites_get_one_answer_by_speeds_and_by_a_file(ask, run_cli, tmp_path):
     site = '[[site]]\nname = "{}"\nlink = "500mbit,80ms"\nstep_s = {}\n'
     (tmp_path / "sites.toml").write_text(site.format("a", 3.5) + site.format("b", 17.5))
