@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from atoll.accelerator.probe import ADVICE
 from atoll.checkpoint.storage import open_storage
 from atoll.errors import ConfigError
 from atoll.machine import memory_bytes
@@ -52,6 +53,8 @@ def check_node(env: Mapping[str, str]) -> Iterator[CheckResult]:
     for device, probe in dict(zip(devices, probes, strict=True)).items():
         yield judge_device(device, probe, probes)
     yield judge_group(probes)
+    if count and all("backend" in probe for probe in probes):
+        yield judge_kernels(devices, probes)
     yield from _check_room()
     yield check_checkpoints(env.get("ATOLL_CHECKPOINT_URL", "").strip())
 
@@ -141,6 +144,16 @@ def judge_group(probes: Sequence[Probe]) -> CheckResult:
         return fail(about, f"{text}: the all-reduce gave a wrong sum", advice)
     rate = rate_text(min(probe["bytes_per_s"] for probe in probes))
     return ok(about, f"{text}: all-reduce correct" + (f", {rate}" if len(probes) > 1 else ""))
+
+
+def judge_kernels(devices: Sequence[str], probes: Sequence[Probe]) -> CheckResult:
+    """Judges the kernel that a method also tries, before it computes its rounds on a device."""
+    for device, probe in zip(devices, probes, strict=True):
+        silence = probe.get("error", f"no result within {PROBE_S:g} s")
+        if problem := probe.get("why_no_kernels", silence):
+            text = f"Triton cannot run a kernel on {device} ({printable(problem)})"
+            return warn("kernels", text, f"rounds would be computed on the host; {ADVICE}")
+    return ok("kernels", "Triton has built and run one on each device")
 
 
 def _check_room() -> Iterator[CheckResult]:

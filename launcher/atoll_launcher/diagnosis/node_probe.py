@@ -13,6 +13,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from atoll.accelerator.probe import why_no_kernels
+
 
 def multiply(device: torch.device) -> dict[str, object]:
     """Repeats one product of matrices, and returns its speed and whether it was always exact.
@@ -65,6 +67,8 @@ def main(rank: int, size: int, device: torch.device, folder: Path) -> None:
     with (folder / f"{rank}.json").open("a", buffering=1) as results:
         results.write(json.dumps(multiply(device)) + "\n")
         results.write(json.dumps(reduce(rank, size, device, folder)) + "\n")
+        if device.type != "cpu":
+            results.write(json.dumps({"why_no_kernels": why_no_kernels(device)}) + "\n")
 
 
 if __name__ == "__main__":

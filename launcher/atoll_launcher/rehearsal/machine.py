@@ -29,6 +29,8 @@ def check_gpus(env: Mapping[str, str], within_s: float) -> tuple[list[Check], fl
         return [skip(_NAME, text, "run atoll doctor --node")], free
     results = [node.judge_device(*pair, probes) for pair in zip(devices, probes, strict=True)]
     results.append(node.judge_group(probes))
+    if all("why_no_kernels" in one for one in probes):
+        results.insert(-1, node.judge_kernels(devices, probes))
     lines = [
         Check(
             name=_NAME, level=Level(one.level), text=f"{one.about}: {one.text}", remedy=one.advice

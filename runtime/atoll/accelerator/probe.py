@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import torch
 
+ADVICE = "install triton, a C compiler and Python's headers (gcc, python3-dev)"
+
 
 @functools.cache
 def why_no_kernels(device: torch.device) -> str:

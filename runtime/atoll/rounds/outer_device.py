@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from atoll.accelerator.probe import why_no_kernels
+from atoll.accelerator.probe import ADVICE, why_no_kernels
 from atoll.errors import MisuseError
 from atoll.model.tensors import local_of
 
@@ -75,8 +75,8 @@ def device_for(
     if problem := why_no_kernels(device):
         logger.warning(
             "rounds are computed on the host, which is slower, because Triton cannot run a kernel "
-            "on %s (%s); install triton, a C compiler and Python's headers (gcc, python3-dev)",
-            *(device, problem),
+            "on %s (%s); %s",
+            *(device, problem, ADVICE),
         )
         return None
     if in_slabs:

@@ -2,6 +2,7 @@
 
 import json
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -59,6 +60,24 @@ def test_one_wrong_number_is_found(right_products, monkeypatch):
 )
 def test_a_slow_or_occupied_gpu(changes, level):
     assert node.judge_device("cuda:1", GPU | changes, [GPU, GPU | changes]).level == level
+
+
+@pytest.mark.parametrize("problem", ["", "RuntimeError: Failed to find C compiler."])
+def test_each_gpu_tries_the_runtimes_kernel(problem, monkeypatch, tmp_path):
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    monkeypatch.setattr(node_probe, "multiply", lambda _: GPU)
+    group = {"backend": "nccl", "is_sum_exact": True, "bytes_per_s": 1e11}
+    monkeypatch.setattr(node_probe, "reduce", lambda *_: group)
+    monkeypatch.setattr(node_probe, "why_no_kernels", lambda device: problem * device.index)
+    for rank in range(2):
+        node_probe.main(rank, 2, torch.device("cuda", rank), tmp_path)
+    probes = [node._read_probe(tmp_path, rank, 0) for rank in range(2)]
+    monkeypatch.setattr(node, "run_probes", lambda *_: probes)
+    seen = [SimpleNamespace(is_mig=False)] * 2
+    monkeypatch.setattr(node, "accelerators", lambda _: SimpleNamespace(seen=seen))
+    found = next(one for one in node.check_node({}) if one.about == "kernels")
+    assert found.level == ("warn" if problem else "ok")
+    assert (f"cuda:1 ({problem})" in found.text) == bool(problem)
 
 
 def test_checkpoint_locations(tmp_path):
