@@ -77,6 +77,8 @@ class StrictCuda(StrictDevice):
 
     counts = counts
     is_dry, has_compiler = False, True
+    is_behind = False
+    """Whether queued work stays unfinished until the host waits for it."""
 
     def overwrite(self, result):
         result.untyped_storage().is_overwritten = True
@@ -159,7 +161,11 @@ class Stream:
         use("a stream")
         count("waits")
 
-    wait_stream = wait_event = record_event = record = wait = query = __enter__
+    def query(self):
+        use("a stream")
+        return not StrictCuda.is_behind
+
+    wait_stream = wait_event = record_event = record = wait = __enter__
 
 
 class Runtime:

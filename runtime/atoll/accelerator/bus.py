@@ -5,10 +5,10 @@ Thread: one at a time. With the host as the device, all copies happen at once.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     import torch
 
@@ -57,3 +57,24 @@ class Bus:
             current = torch.cuda.current_stream(self._device)
             current.wait_stream(self._stream)
             current.synchronize()
+
+
+def read_later(small: Sequence[torch.Tensor]) -> Callable[[], list[Any]]:
+    """Starts to copy small tensors of one shape to the host. The returned function gives their
+    values, and waits only if the device has not come that far."""
+    import torch
+
+    if not small:
+        return list
+    stacked = torch.stack([one.to(small[0].device) for one in small])
+    if not stacked.is_cuda:
+        return stacked.tolist
+    values = stacked.to("cpu", non_blocking=True)
+    copied = torch.cuda.current_stream(stacked.device).record_event()
+
+    def read() -> list[Any]:
+        if not copied.query():
+            copied.synchronize()
+        return values.tolist()
+
+    return read

@@ -202,6 +202,11 @@ class Pilot:
     def before_method(self) -> None:
         """Called when the script's step has ended."""
 
+    @property
+    def next_step_s(self) -> float:
+        """The time until an accelerator would end one more step, or 0 if unknown."""
+        return 0.0
+
     def before_op(self) -> None:
         """Called before the training loop stages or absorbs an op."""
 

@@ -56,8 +56,12 @@ class PolicyPilot(Pilot):
 
     def before_method(self) -> None:
         self._stopwatch.pause()
-        if self._has_quorum:  # It must know how long each step takes, to foresee being late.
-            self._stopwatch.wait_for_device()
+        if self._has_quorum:  # It must know how far the device is, to foresee being late.
+            self._stopwatch.keep_up()
+
+    @property
+    def next_step_s(self) -> float:
+        return self._stopwatch.next_step_s
 
     def before_op(self) -> None:
         self._stopwatch.wait_for_device()

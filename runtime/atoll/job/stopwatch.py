@@ -16,6 +16,8 @@ from atoll.island.vote import Topic
 from atoll.model import remote
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
     from atoll.island.vote import IslandVote
@@ -35,6 +37,10 @@ class Stopwatch:
         self._served_bytes = 0
         self._steps_s: list[float] = []
         self._resumed_s, self._may_be_busy = 0.0, False
+        self._step_end: torch.Event | None = None
+        self._mean_step_s = 0.0  # of the last round
+        self.next_step_s = 0.0
+        """When a device would end one more step, as of `keep_up`; 0 if there is no device."""
         self._ops_s: deque[float] = deque(maxlen=fragments)
         self._exchange_s = self._agreement = self._copy_s = self._replay_s = 0.0
 
@@ -54,17 +60,33 @@ class Stopwatch:
             self._steps_s.append(time.monotonic() - remote.copy_s() - self._resumed_s)
         self._may_be_busy = self._device is not None and self._device.type == "cuda"
 
+    def keep_up(self) -> None:
+        """Keeps the host from running more than a step ahead. A device that it has to wait for
+        still has a whole step queued, so this costs no time."""
+        if self._may_be_busy:
+            import torch
+
+            stream = torch.cuda.current_stream(self._device)
+            self.next_step_s = self._mean_step_s * (1 if stream.query() else 2)
+            before, self._step_end = self._step_end, stream.record_event()
+            if before is not None and not before.query():
+                self._wait(before.synchronize)
+
     def wait_for_device(self) -> None:
         """Counts the kernels that are still queued for the steps, and not for an exchange. They may
         be those of several steps, which leaves the mean of a round right."""
         if self._may_be_busy:
             import torch
 
-            self._may_be_busy, began_s = False, time.monotonic()
-            torch.cuda.current_stream(self._device).synchronize()
-            if self._steps_s:
-                self._steps_s[-1] += (waited_s := time.monotonic() - began_s)
-                self._resumed_s += waited_s  # A loader may end a round inside the next step.
+            self._may_be_busy, self.next_step_s = False, self._mean_step_s
+            self._wait(torch.cuda.current_stream(self._device).synchronize)
+
+    def _wait(self, synchronize: Callable[[], None]) -> None:
+        began_s = time.monotonic()
+        synchronize()
+        if self._steps_s:
+            self._steps_s[-1] += (waited_s := time.monotonic() - began_s)
+            self._resumed_s += waited_s  # A loader may end a round inside the next step.
 
     def resume(self) -> None:
         if not self._resumed_s:  # What the first step has queued does not count either.
@@ -74,6 +96,7 @@ class Stopwatch:
     def take(self) -> Timing:
         """Returns the times of the island's slowest processes. All of them must call it."""
         step_s, self._steps_s = statistics.fmean(self._steps_s or [0.0]), []
+        self._mean_step_s = step_s or self._mean_step_s
         step, exchange = (min(_MAX_MICROS, int(s * 1e6)) for s in (step_s, self._exchange_s))
         words = self._vote.gather(Topic.SPEED, step << 32 | exchange)
         before_s, self._copy_s = self._copy_s, remote.copy_s()

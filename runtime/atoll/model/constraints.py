@@ -102,6 +102,7 @@ class Constraints:
     def before_write(self, *, is_merge: bool) -> None:
         """Notes the model's masks and ranges. `is_merge` is false if the model becomes theta."""
         if self._is_merge is None:
+            self.watch.read_all()
             self.latest = self._limits()
             if self._drift is not None:
                 self._drift.before_write()

@@ -2,7 +2,8 @@
 
 The weights are marked after the optimizer's step, and compared at `outer.step` and before the next
 step. A small model on the host is copied for that. Of any other, a tensor is copied only once its
-checksum has changed.
+checksum has changed. After the first steps, checksums are read a little later, so that no step
+waits for the device.
 
 Thread: the user's.
 """
@@ -11,12 +12,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import Any, cast
 
 import torch
 
+from atoll.accelerator.bus import read_later
 from atoll.model.optimizers import stepped_by
 from atoll.model.remote import REMOTES
 from atoll.model.tensors import local_of
@@ -27,6 +30,8 @@ _ALWAYS_NUMEL, _COPIED_NUMEL = 1 << 17, 1 << 22
 """On the host, models up to these sizes are watched at every step, and always copied."""
 _COPIES, _COPY_PERIOD = 4, 256
 """A larger model's tensor is copied at its first few changes, and then once in so many steps."""
+_READ_AFTER = 2
+"""Results are read after so many steps in every replica, or before atoll writes to the model."""
 _MARKS_A_STEP = 8
 """This ends the watch if the optimizer goes on without the method."""
 _LEAST_POSITIVE = 32
@@ -61,7 +66,7 @@ def edit_between(before: torch.Tensor, after: torch.Tensor) -> Edit | None:
 def ranges_of(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[float]]:
     """Returns each tensor's least and largest number, with one wait for their accelerator."""
     pairs = [torch.stack(torch.aminmax(tensor)).float() for tensor in tensors.values()]
-    return dict(zip(tensors, _on_host(pairs), strict=True))
+    return dict(zip(tensors, read_later(pairs)(), strict=True))
 
 
 class EditWatch:
@@ -84,6 +89,7 @@ class EditWatch:
         self._steps, self._marks_left, self._is_late = 0, _MARKS_A_STEP, False
         self._is_copied = self._is_always = self._wants_copies = self._was_marked = False
         self._has_stepped = False
+        self._unread: list[tuple[int, Callable[[], None]]] = []  # with the step that queued each
 
     def watch(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Adds hooks to those that have none yet."""
@@ -118,12 +124,17 @@ class EditWatch:
         if not self._has_stepped:  # The script accumulates gradients.
             return
         self._steps, self._has_stepped = self._steps + 1, False
+        self._read(up_to=self._steps - _READ_AFTER)
         is_due = self._steps < _FIRST_STEPS or not self._steps % _PERIOD or self._wants_copies
         self._marks_left, self._wants_copies = _MARKS_A_STEP * (is_due or self._is_always), False
 
     def forget_marks(self) -> None:
         """Call it when atoll itself writes to the model."""
         self._marks = {}
+
+    def read_all(self) -> None:
+        """Brings `positive` up to date. Call it before atoll writes to the model."""
+        self._read(up_to=self._steps)
 
     def _before_step(self, *_: object) -> None:
         if _is_eager():
@@ -151,15 +162,31 @@ class EditWatch:
         marks, self._marks = self._marks, {}
         locals_ = self._locals() if marks else {}
         summed = [name for name in marks if not marks[name].dim()]
-        changes = _on_host([marks[name] != _checksum(locals_[name]) for name in summed])
-        for name, has_changed in zip(summed, changes, strict=True):
-            if has_changed and not self._copies[name]:
-                self._copies[name], self._wants_copies = 1, True
+        self._queue(self._note_changes, {n: marks[n] != _checksum(locals_[n]) for n in summed})
         for name in [name for name in marks if marks[name].dim()]:
             self._judge(name, marks[name], locals_[name].cpu().reshape(-1))
         if marks and not self._is_late and (self._steps == 0 or not self._steps % _PERIOD):
-            signs = _on_host([*map(_is_positive, locals_.values())])
-            self.positive = [name for name, sign in zip(locals_, signs, strict=True) if sign]
+            self._queue(self._note_signs, {n: _is_positive(x) for n, x in locals_.items()})
+
+    def _queue(self, note: Callable[[list[str]], None], flags: Mapping[str, torch.Tensor]) -> None:
+        """Has `note` called with the names whose flag is set."""
+        if flags:
+            names, read = list(flags), read_later(list(flags.values()))
+            self._unread.append((self._steps, lambda: note([*compress(names, read())])))
+        if self._steps < _FIRST_STEPS:
+            self.read_all()
+
+    def _read(self, *, up_to: int) -> None:
+        while self._unread and self._unread[0][0] <= up_to:
+            self._unread.pop(0)[1]()
+
+    def _note_changes(self, names: list[str]) -> None:
+        for name in names:
+            if not self._copies[name]:
+                self._copies[name], self._wants_copies = 1, True
+
+    def _note_signs(self, names: list[str]) -> None:
+        self.positive = names
 
     def _judge(self, name: str, before: torch.Tensor, after: torch.Tensor) -> None:
         if before.shape != after.shape or before.equal(after) or not after.isfinite().all():
@@ -223,7 +250,3 @@ def _is_positive(local: torch.Tensor) -> torch.Tensor:
 
 def _ulp(values: torch.Tensor) -> torch.Tensor:
     return torch.finfo(values.dtype).eps * values.abs().max()
-
-
-def _on_host(small: list[torch.Tensor]) -> list[Any]:
-    return torch.stack([one.to(small[0].device) for one in small]).tolist() if small else []

@@ -1,6 +1,7 @@
 """Scenarios on the machine's last GPU, real or from `strict_cuda`: device_scenarios.py NAME"""
 
 import logging
+import math
 import mmap
 import sys
 import tempfile
@@ -15,6 +16,8 @@ import torch.distributed as dist
 import atoll
 from atoll.accelerator import host_memory, probe
 from atoll.island.group import IslandGroup
+from atoll.island.vote import IslandVote
+from atoll.job.stopwatch import Stopwatch
 from atoll.model.stateful import stateful_of
 from atoll.rounds.outer_device import ExchangeStream
 
@@ -179,14 +182,35 @@ def no_compiler():
 
 
 def steps_without_a_wait():
-    """After the first steps, only a round's end waits, and the look for edits every 16 steps."""
-    waits = []
+    """After the first steps, only a step with an exchange waits."""
 
-    def count(_):
-        waits.append(torch.cuda.stand_in.counts["waits"])
+    def waiting_steps(**options):
+        waits = []
 
-    train_with_auto(40, count, sync_every=20, fragments=2)
-    assert [at for at in range(20, 40) if waits[at] > waits[at - 1]] == [32, 33, 39], waits
+        def count(_):
+            waits.append(torch.cuda.stand_in.counts["waits"])
+
+        train_with_auto(40, count, **options)
+        return [at for at in range(24, 40) if waits[at] > waits[at - 1]]
+
+    assert (steps := waiting_steps(sync_every=20, fragments=2)) == [39], steps
+    assert (steps := waiting_steps(sync_every=100, quorum=1)) == [], steps
+
+
+def a_device_that_is_behind():
+    """A quorum's island runs at most one step ahead, and allows for that step."""
+    type(stand_in := torch.cuda.stand_in).is_behind = True
+    with atoll.join({"metrics_port": -1}) as session:
+        watch = Stopwatch(session, IslandVote(session, 1), own_device())
+        watch.resume()
+        for waits in (0, 1, 2):
+            watch.pause()
+            watch.keep_up()
+            assert stand_in.counts["waits"] == waits
+        step_s = watch.take().step_s
+        watch.keep_up()
+        assert step_s > 0
+        assert math.isclose(watch.next_step_s, 2 * step_s, abs_tol=3e-6)
 
 
 def fused_after_a_resume():

@@ -30,6 +30,7 @@ def run(*words):
     "cuda_graphs",
     "no_compiler",
     "steps_without_a_wait",
+    "a_device_that_is_behind",
 )
 @pytest.mark.parametrize(
     "name",
@@ -42,7 +43,11 @@ def run(*words):
         "large_activations",
         "pairs",
         "fused_after_a_resume",
-        *(["cuda_graphs", "no_compiler", "steps_without_a_wait"] if STAND_IN else []),
+        *(
+            ["cuda_graphs", "no_compiler", "steps_without_a_wait", "a_device_that_is_behind"]
+            if STAND_IN
+            else []
+        ),
     ],
 )
 def test_scenario(name):

@@ -116,6 +116,15 @@ def test_a_write_respects_a_clamp_or_a_mask(edit, when, is_large, monkeypatch, c
     assert not caplog.text
 
 
+def test_a_clamp_that_begins_late_is_found_in_a_large_model(monkeypatch):
+    monkeypatch.setattr(edits, "_COPIED_NUMEL", 0)
+    monkeypatch.setattr(edits, "_ALWAYS_NUMEL", 0)
+    script = Script()
+    script.train(10)
+    script.train(10, early=clamp)
+    assert holds(clamp, script.write())
+
+
 def test_a_write_does_not_cross_zero_before_the_first_clamp():
     script = Script()
     script.inner.param_groups[0]["lr"] = 0.01

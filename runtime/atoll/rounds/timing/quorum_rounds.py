@@ -362,7 +362,7 @@ class QuorumRounds(Schedule):
 
     @property
     def _own_step_s(self) -> float:
-        return max(self._steps_s, default=0.0)
+        return max([self.rounds.pilot.next_step_s, *self._steps_s])
 
     # --- the control thread -----------------------------------------------------------------------
 
