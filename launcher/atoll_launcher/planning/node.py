@@ -216,7 +216,11 @@ def show(options: Mapping[str, Any], shape: Shape, *, as_json: bool) -> int:
     head = ["", "method", "outer state", "its part of a GPU", "a GPU", "the host, at most", "fits"]
     rows = [[">" * (name == asked), name, *_cells(one)] for name, one in fits.items()]
     plain_console().print(table_of(head, rows))
-    print(f"\n{asked} {verdict}")
+    print(
+        f"\ncopies for checkpoints and absent islands take up to {gib(fits[asked].copy_bytes)} "
+        "more: on disk, if the host's memory is short"
+    )
+    print(f"{asked} {verdict}")
     if options["tokens"] is not None:
         print(
             f"\n--tokens {options['tokens']} is too much for one pass, so it counts as the whole "

@@ -96,14 +96,15 @@ def check_memory(evidence: Evidence) -> Check:
     )
     plan = _planned(evidence)
     planned = plan.gpu_bytes if device and _is_transformer(evidence) else None
+    planned_host = plan.host_bytes + plan.copy_bytes
     figures = {
         "device_bytes": device or None,
         "planned_device_bytes": planned,
         "host_bytes": host,
-        "planned_host_bytes": plan.host_bytes,
+        "planned_host_bytes": planned_host,
     }
     text = f"an island's peak on the host is {scaled_bytes(host)}"
-    text += f" (plan: {scaled_bytes(plan.host_bytes)} beside Python and the script)"
+    text += f" (plan: {scaled_bytes(planned_host)} beside Python and the script)"
     if device:
         beside = f"plan: {scaled_bytes(planned)}" if planned else "the plan knows only transformers"
         text = f"a GPU's peak is {scaled_bytes(device)} ({beside}); {text}"

@@ -69,6 +69,9 @@ class Fit:
         state: Where the outer state will be: "resident", "paged" or "host".
         training_bytes: Parameters, gradients and moments.
         step_bytes: Activations, and whatever else exists only during a step.
+        host_bytes: What the host's memory must hold.
+        copy_bytes: The copies for checkpoints and absent islands. They are on the host's disk
+            unless its memory has room for them too (`atoll.state.overflow`).
     """
 
     state: str
@@ -77,6 +80,7 @@ class Fit:
     outer_bytes: float
     gpu_bytes: float
     host_bytes: float
+    copy_bytes: float
     fits: bool
 
 
@@ -113,7 +117,8 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
             outer += 4 * share.params
         if (total := training + transient + outer) <= node.usable_bytes:
             break
-    host = job.params * (_host_bytes_per_param(job, choice, state) + 8 * is_replicated)
+    needed, copies = _host_bytes_per_param(job, choice, state)
+    host = job.params * (needed + 8 * is_replicated)
     return Fit(
         state=state,
         training_bytes=training,
@@ -121,6 +126,7 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
         outer_bytes=outer,
         gpu_bytes=total,
         host_bytes=host,
+        copy_bytes=job.params * copies,
         fits=total <= node.usable_bytes and host <= node.host_bytes,
     )
 
@@ -144,15 +150,16 @@ def _step_bytes(job: Job, node: Node, step: Step) -> float:
     return max(activations + gathered, trained * max(reduced, updated))
 
 
-def _host_bytes_per_param(job: Job, choice: MethodChoice, state: str) -> float:
-    """Returns the most: while a checkpoint is written and an island joins."""
+def _host_bytes_per_param(job: Job, choice: MethodChoice, state: str) -> tuple[float, float]:
+    """Returns the parts of `Fit.host_bytes` and `copy_bytes` at their most: while a checkpoint is
+    written and an island joins."""
     version = 4 if choice.method == "sparseloco" else 8
-    # The current and the next version, one for slow readers, and the exchanges that they miss.
-    versions = 4 * version
     residual = 4 * (choice.error_feedback or choice.method == "sparseloco")
     checkpoint = 8 + residual + 4 * (choice.method == "streaming")
     staging = 0.0
     if choice.method != "sparseloco":
         staging = (3 * wire_bytes(choice) or 8) * largest_share(job, choice)
     moved = {"resident": 0, "paged": residual, "host": 2 * residual + 8 * bool(choice.overlap)}
-    return versions + checkpoint + staging + moved[state]
+    # Memory holds the current and the next version, and one for slow readers. The exchanges that
+    # those miss are kept up to the size of another.
+    return 3 * version + staging + moved[state], version + checkpoint

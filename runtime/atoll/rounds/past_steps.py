@@ -20,7 +20,6 @@ from dataclasses import asdict
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
-from atoll.accelerator import host_memory
 from atoll.accelerator.threads import on_this_device
 from atoll.errors import AtollError
 from atoll.rounds.joining.routes import ROW_NUMEL, ListedStep, StepTable, mark_of
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from atoll.membership.messages import PeerId
     from atoll.state.attachments import AttachmentPublisher
     from atoll.state.manifest import TensorEntry
+    from atoll.state.overflow import Overflow
 
 MAX_STEPS = 128
 """The maximum number of steps served."""
@@ -72,7 +72,9 @@ def place_of(op_index: int) -> int:
 class PastSteps:
     """Records and serves the results of one method's last exchanges."""
 
-    def __init__(self, beside: AttachmentPublisher, codec: str | None, *, most_bytes: int) -> None:
+    def __init__(
+        self, beside: AttachmentPublisher, codec: str | None, *, most_bytes: int, overflow: Overflow
+    ) -> None:
         """Starts with no recorded steps.
 
         Args:
@@ -80,6 +82,7 @@ class PastSteps:
             most_bytes: The size of the shared state. Keeping more would not save any traffic.
         """
         self._attachments, self._codec, self._max_bytes = beside, codec, most_bytes
+        self._overflow = overflow
         self._members: frozenset[PeerId] = frozenset()
         self._wanted_until_s = self._line_bytes_per_s = self._busy_s = 0.0
         self._joining_since_s, self._slow_company_s = math.inf, -math.inf
@@ -199,7 +202,7 @@ class PastSteps:
     def _serve(self, step: ListedStep, parts: list[torch.Tensor]) -> None:
         import torch
 
-        data = torch.cat(parts, out=host_memory.zeros(sum(map(len, parts)), dtype=torch.uint8))
+        data = torch.cat(parts, out=self._overflow.zeros(sum(map(len, parts))))
         self._attachments.set(place_of(step.op_index), {}, data)  # It hashes, so is not locked.
         with self._lock:
             self._steps[place_of(step.op_index)] = step, len(data)

@@ -120,6 +120,7 @@ class SavedOuter(SavedState):
                 replicas=max(1, len(replicas)),
                 sibling=self._session.sibling,
                 masters=masters,
+                overflow=self.shared.overflow,
             )
 
     def resume_from(self, state: Mapping[str, Any]) -> None:

@@ -37,6 +37,7 @@ from atoll.rounds.outer_state import OuterState, StateBuffer
 from atoll.rounds.past_steps import PastSteps
 from atoll.rounds.slabs.op import Residence
 from atoll.state.attachments import AttachmentPublisher
+from atoll.state.overflow import Overflow
 from atoll.vectors.pool import VectorPool
 
 if TYPE_CHECKING:
@@ -125,6 +126,8 @@ class SharedOuter(JobState):
         self.residence = Residence(self.device) if has_slabs else None
         """Set if rounds run slab by slab (`atoll.rounds.slabs`)."""
         self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
+        siblings = -(-session.shards // session.sibling.processes)
+        self.overflow = Overflow(session.settings, siblings * layout.numel)
         self.layout, self.fragments = layout, len(layout.fragments)
         self.kinds, self._shapes = kinds, shapes.listed(layout.trained)
         self.state = OuterState(
@@ -245,7 +248,9 @@ class SharedOuter(JobState):
         """Enables recording of the means, sent in `codec`, for absent islands to replay."""
         if self.is_identical:
             whole = 4 * len(self.kinds) * self.layout.numel
-            self._past = PastSteps(self._attachments, codec, most_bytes=whole)
+            self._past = PastSteps(
+                self._attachments, codec, most_bytes=whole, overflow=self.overflow
+            )
 
     @property
     def plain_steps(self) -> PastSteps | None:

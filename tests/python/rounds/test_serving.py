@@ -6,14 +6,21 @@ import pytest
 import torch
 
 from atoll.accelerator import host_memory
+from atoll.config import SessionSettings
 from atoll.rounds import past_steps
+from atoll.state.overflow import Overflow
 from atoll.vectors import lossless
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def recorder(codec="int8"):
-    return past_steps.PastSteps(SimpleNamespace(put=lambda *_: None), codec, most_bytes=1)
+    return past_steps.PastSteps(
+        SimpleNamespace(put=lambda *_: None),
+        codec,
+        most_bytes=1,
+        overflow=Overflow(SessionSettings(), 0),
+    )
 
 
 def test_steps_are_kept_only_for_islands_that_can_use_them():

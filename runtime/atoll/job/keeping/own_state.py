@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from atoll.checkpoint.read import Targets
     from atoll.session.siblings import Sibling
+    from atoll.state.overflow import Overflow
 
 logger = logging.getLogger(__name__)
 
@@ -94,6 +95,7 @@ class OwnState:
         is_optimizer_shared: bool = False,
         sibling: Sibling | None = None,
         masters: Mapping[str, torch.Tensor] | None = None,
+        overflow: Overflow | None = None,
     ) -> None:
         """Collects the objects to save.
 
@@ -131,7 +133,8 @@ class OwnState:
         objects = _sendable(objects, inner)
         self._keep = self._loading = KeptObjects(objects, inner)
         self._with_inner = partial(KeptObjects, {"inner": inner, **objects}, inner)
-        self._objects_memory, self._slice_memory = ReusableBuffer(), ReusableBuffer()
+        self._files = overflow if overflow is not None and overflow.is_needed else None
+        self._objects_memory, self._slice_memory = (ReusableBuffer(self._files) for _ in range(2))
         self._receiving: KeptSnapshot | None = None
         self.is_of_mid_round = False
         """Whether the restored snapshot was taken by `snapshot_in_mid_round`."""
@@ -201,7 +204,9 @@ class OwnState:
         )
         if before != (self._processes, self._layout) or not is_sliced_alike:
             raise OtherLayout("it was saved by processes that held other parts of the model")
-        self._receiving = snapshot_from(values)
+        self._receiving = kept = snapshot_from(values)
+        if self._files is not None:  # The memory that this replaces has not been touched.
+            self._receiving = replace(kept, data=self._files.zeros(len(kept.data)))
         self.is_of_mid_round = _MID_ROUND in values
         self._buffer_targets = {
             name: torch.empty_like(buffer, device="cpu") for name, buffer in self._buffers()
@@ -344,15 +349,18 @@ class _MethodTensors(_Tensors):
 
 class ReusableBuffer:
     """A buffer that is reused once its lease ends, because faulting in new pages costs more than
-    the copy."""
+    the copy. With `files` each use gets a new file, which the kernel need not read first."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: Overflow | None = None) -> None:
+        self._files = files
         self._data: torch.Tensor | None = None
         self._lease: weakref.ref[Lease] | None = None
 
     def take(self, nbytes: int, lease: Lease) -> torch.Tensor:
         import torch
 
+        if self._files is not None:
+            return self._files.zeros(nbytes)
         is_free = self._lease is None or self._lease() is None
         if self._data is None or self._data.numel() < nbytes or not is_free:
             self._data = host_memory.zeros(nbytes, dtype=torch.uint8)
