@@ -19,6 +19,8 @@ from atoll.course.work import Work
 from atoll.data import ledger as ledgers
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from atoll.course.settings import Settings
     from atoll.course.work import Tally
     from atoll.job.state import JobState
@@ -46,14 +48,16 @@ class Pilot:
         """The most steps that a member has planned, as of the last round; 0 if unknown."""
         self._asked: dict[str, Any] = {}
         self._entered: dict[int, int] = {}  # this process's steps at the start of each open round
+        self._ledger, self._assigned = shared.ledger, shared.pace()
         self.look(0)
 
     # --- as the training loop sees it -------------------------------------------------------------
 
     def look(self, running: int) -> None:
         """Shows the training loop the current course. This island trains in round `running`."""
+        if self._ledger is not self._shared.ledger:
+            self._assigned = self._shared.pace()
         self._course, self._ledger = self._shared.course, self._shared.ledger
-        self._assigned = self._shared.pace()
         self._round, self._running = self._shared.round, running
         self._entered = {at: steps for at, steps in self._entered.items() if at >= self._round}
         self._entered.setdefault(running, self._tally.steps)
@@ -213,7 +217,7 @@ class Pilot:
     def after_method(self) -> None:
         """Called just before the script goes on."""
 
-    def note_op(self, seconds: float, *, replay_s: float, agreement: float) -> None:
+    def note_op(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         """Called with the measurements of each op (see `Timing`), wherever ops are absorbed."""
 
     @property

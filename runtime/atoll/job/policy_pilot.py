@@ -17,6 +17,8 @@ from atoll.job.pilot import Pilot
 from atoll.job.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
     from atoll.course.report import RoundReport
@@ -69,7 +71,7 @@ class PolicyPilot(Pilot):
     def after_method(self) -> None:
         self._stopwatch.resume()
 
-    def note_op(self, seconds: float, *, replay_s: float, agreement: float) -> None:
+    def note_op(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         self._stopwatch.note(seconds, replay_s=replay_s, agreement=agreement)
 
     def report(self, orders: tuple[Order, ...]) -> RoundReport:

@@ -42,17 +42,17 @@ class Stopwatch:
         self.next_step_s = 0.0
         """When a device would end one more step, as of `keep_up`; 0 if there is no device."""
         self._ops_s: deque[float] = deque(maxlen=fragments)
-        self._exchange_s = self._agreement = self._copy_s = self._replay_s = 0.0
+        self._exchange_s = self._copy_s = self._replay_s = 0.0
+        self._agreement: Callable[[], float] = float
 
-    def note(self, seconds: float, *, replay_s: float, agreement: float) -> None:
+    def note(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         """Keeps the measurements of an op for the next report. Any thread may call it.
 
-        `agreement` is that of all fragments. An exchange lasts as long as their ops together.
+        `agreement` returns that of all fragments. An exchange lasts as long as their ops together.
         """
         self._ops_s.append(seconds)
         self._exchange_s = sum(self._ops_s) * (len(self._ops_s) == self._ops_s.maxlen)
-        self._replay_s = replay_s
-        self._agreement = 0.0 if math.isnan(agreement) else round(agreement, 3)
+        self._replay_s, self._agreement = replay_s, agreement
 
     def pause(self) -> None:
         """Ends a step, without waiting for the device."""
@@ -106,7 +106,7 @@ class Stopwatch:
             self._session.island,
             max(word >> 32 for word in words) / 1e6,
             max(word & _MAX_MICROS for word in words) / 1e6,
-            self._agreement,
+            0.0 if math.isnan(agreement := self._agreement()) else round(agreement, 3),
             round(max(0.0, self._copy_s - before_s), 6),
             max(self._vote.gather(Topic.SPEED, int(self._replay_s * 1e6))) / 1e6,
             sum(self._vote.gather(Topic.SPEED, max(0, served - served_before))),

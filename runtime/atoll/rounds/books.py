@@ -90,7 +90,8 @@ class Books:
     def note_time(self, exchanged: Exchanged) -> None:
         """Keeps the measurements of an op for the next reports."""
         self._ops_s.append(exchanged.seconds)
-        agreement = math.nan if math.isnan(exchanged.agreement) else self._screen.agreement
+        screen, is_known = self._screen, not math.isnan(exchanged.agreement)
+        agreement = (lambda: screen.agreement) if is_known else lambda: math.nan
         self._pilot.note_op(exchanged.seconds, replay_s=exchanged.replay_s, agreement=agreement)
 
     def round_over(

@@ -245,7 +245,7 @@ class Rounds:
         if weight > 0 and (has_share or self.schedule.counts_partial_rounds):
             staged.weight = weight
             staged.anchor = anchor or shared.state.current[staged.fragment]
-            staged.lease = shared.state.lend()
+            staged.lease = shared.state.lend(staged.fragment)
             if staged.slabs is None:
                 staged.ready = self.exchange.take_delta(staged, staged.anchor.theta)
             else:

@@ -13,7 +13,6 @@ import logging
 import threading
 import time
 import weakref
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
@@ -83,7 +82,6 @@ class OuterState:
         self._write_back = WriteBack(device)
         self._retired: list[list[StateBuffer]] = [[] for _ in self._numels]
         """The buffers whose vectors on the accelerator are free, unless they are leased."""
-        self._device_leases: Counter[int] = Counter()
         self._publishing = threading.Lock()
         self._version = 0
         self._identity = {**identity, "parameters": _digest_of(names)}
@@ -94,7 +92,6 @@ class OuterState:
         # A weak reference, because the publisher refers to this object through its leases.
         self._publisher: Callable[[], Publisher | None] = _no_publisher
         self._allocated = [0] * len(self._numels)
-        self._leases: dict[int, int] = {}
         sizes = [4 * len(self._kinds) * numel for numel in self._numels]
         owner = [self._identity, self._kinds]
         self._memory = open_held(held, owner, sizes, pinned=pinned)
@@ -137,7 +134,7 @@ class OuterState:
         need, or allocates new ones."""
         with self._lock:
             retired = self._retired[fragment]
-            old = next((one for one in retired if not self._device_leases[id(one)]), None)
+            old = next((one for one in retired if not one.device_leases), None)
             if old is None:
                 return self._zeros(fragment, self._device)
             retired.remove(old)
@@ -165,7 +162,8 @@ class OuterState:
         function, which waits for that."""
         buffers = list(self.current)
         for buffer in buffers:
-            self._write_back.begin(buffer)
+            if buffer.is_ahead:
+                self._write_back.begin(buffer)
 
         def wait() -> None:
             for buffer in buffers:
@@ -194,7 +192,7 @@ class OuterState:
             self._hashes.pop(fragment, None)
             if before is not buffer:
                 self._retire(fragment, before)
-                if not self._leases.get(id(before)):
+                if not before.leases:
                     self._free[fragment].append(before)
 
     def give_back(self, fragment: int, buffer: StateBuffer | None) -> None:
@@ -340,16 +338,21 @@ class OuterState:
         own = {**values.get("identity", {}), "parameters": self._identity["parameters"]}
         return {**values, "identity": own}
 
-    def lend(self, *, host_only: bool = False) -> object:
-        """Returns a lease that keeps the current buffers unchanged until any thread drops it. With
-        `host_only` it covers only their `host`, and so ties up no memory of an accelerator."""
+    def lend(self, fragment: int | None = None, *, host_only: bool = False) -> object:
+        """Returns a lease that keeps the current buffers, or one fragment's, unchanged until any
+        thread drops it. With `host_only` it covers only their `host`, and so ties up no memory of
+        an accelerator."""
         lease = Lease()
-        self.write_back()
         with self._lock:
-            lent = list(self.current)
-            for buffer in lent:
-                self._leases[id(buffer)] = self._leases.get(id(buffer), 0) + 1
-                self._device_leases[id(buffer)] += not host_only
+            lent = (
+                [*enumerate(self.current)]
+                if fragment is None
+                else [(fragment, self.current[fragment])]
+            )
+            for _, buffer in lent:
+                buffer.leases += 1
+                buffer.device_leases += not host_only
+        self.write_back()
         weakref.finalize(lease, self._end_lease, lent, host_only)
         return lease
 
@@ -397,16 +400,14 @@ class OuterState:
     def _name(self, kind: str, fragment: int) -> str:
         return kind if len(self._numels) == 1 else f"{kind}.{fragment}"
 
-    def _end_lease(self, buffers: list[StateBuffer], host_only: bool) -> None:
+    def _end_lease(self, lent: list[tuple[int, StateBuffer]], host_only: bool) -> None:
         # This may also run on the control thread, which drains the engine's events.
         with self._lock:
-            for fragment, buffer in enumerate(buffers):
-                self._leases[id(buffer)] -= 1
-                self._device_leases[id(buffer)] -= not host_only
-                if not self._leases[id(buffer)]:
-                    del self._leases[id(buffer)]
-                    if buffer is not self.current[fragment]:
-                        self._free[fragment].append(buffer)
+            for fragment, buffer in lent:
+                buffer.leases -= 1
+                buffer.device_leases -= not host_only
+                if not buffer.leases and buffer is not self.current[fragment]:
+                    self._free[fragment].append(buffer)
             self._released.notify_all()
 
     def _inherit(self, memory: HeldMemory) -> None:

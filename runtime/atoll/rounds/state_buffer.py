@@ -53,6 +53,7 @@ class StateBuffer:
         self.home, self.region = tensors, region
         self.on_device: Vectors = {}
         self.is_used_there = self.is_ahead = False
+        self.leases = self.device_leases = 0  # of `home`, and of `on_device`
         self.write_back: Flight[None] | None = None
         self.entries, self.digests, self.momentum_before = entries, digests or {}, momentum_before
 
@@ -121,12 +122,11 @@ class WriteBack:
         return self._last is None or self._last.done()
 
     def begin(self, buffer: StateBuffer) -> None:
-        """Starts the buffer's copy if it needs one, behind the work on the caller's stream."""
-        if buffer.is_ahead:
-            vectors, home = buffer.on_device, buffer.home
-            work = self._stream.wrap(lambda: _copy(vectors, home))
-            self._last = buffer.write_back = self._thread.start(work)
-            buffer.is_ahead = False
+        """Starts the copy of a buffer that `is_ahead`, behind the work on the caller's stream."""
+        vectors, home = buffer.on_device, buffer.home
+        work = self._stream.wrap(lambda: _copy(vectors, home))
+        self._last = buffer.write_back = self._thread.start(work)
+        buffer.is_ahead = False
 
     def then(self, work: Callable[[], None]) -> None:
         """Runs `work` once all copies so far have ended."""

@@ -53,7 +53,8 @@ class FragmentEntry:
     def local(self) -> torch.Tensor:
         """A view of the parameter. Autograd does not see writes, so a pending backward pass
         survives `show`."""
-        local = local_of(self.parameter).data
+        own: torch.Tensor | Strip = self.parameter
+        local = own.to_local() if isinstance(own, Strip) else local_of(own).data
         return local if self.band is None else self.band.of(local)
 
 

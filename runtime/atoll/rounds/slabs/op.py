@@ -89,7 +89,7 @@ class SlabOp:
         import torch
 
         for buffer in state:
-            if buffer.on_device is not residence.vectors:
+            if buffer.on_device and buffer.on_device is not residence.vectors:
                 buffer.leave_device()
         self._residence, self._device = residence, residence.device or torch.device("cpu")
         self._numel = numel = state[fragment].home["theta"].numel()

@@ -93,7 +93,8 @@ class KeepWork(Merge):
         elif fragment in self._as_staged and not staged.late:
             self._pending[fragment] = self._as_staged.pop(fragment)
         elif fragment not in self._pending:
-            self._pending[fragment] = _Anchor(shared.state.current[fragment], shared.state.lend())
+            state = shared.state
+            self._pending[fragment] = _Anchor(state.current[fragment], state.lend(fragment))
 
     def apply(self, shared: SharedOuter, staged: Staged, exchanged: Exchanged) -> None:
         self.catch_up(shared)
