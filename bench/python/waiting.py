@@ -31,8 +31,9 @@ class Case:
     fragments: int
 
 
-def island(case: Case, address: str, number: int) -> tuple[float, float, str]:
-    """Returns the part of the time outside of steps, in all and after a fifth, and the choice."""
+def island(case: Case, address: str, number: int) -> tuple[float, float, float, str]:
+    """Returns the part of the time outside of steps, in all and after a fifth, the processor time
+    that the loop has since spent in `outer.step` for each fragment, and the choice."""
     import torch
 
     import atoll
@@ -45,6 +46,7 @@ def island(case: Case, address: str, number: int) -> tuple[float, float, str]:
     settings = {"coordinator": address, "job": "waiting", "island": f"island-{number}"}
     settings |= {"max_rate": f"{kbit:.0f}kbit"}
     steps: list[tuple[float, float]] = []
+    own: list[tuple[float, int]] = []
     with atoll.join({**settings, "metrics_port": -1, "probe": False}) as session:
         outer = atoll.Auto(session, model, inner, fragments=case.fragments)
         for _ in session.batches(range(10**6), batch_size=1, steps=case.steps):
@@ -54,7 +56,9 @@ def island(case: Case, address: str, number: int) -> tuple[float, float, str]:
             inner.zero_grad()
             time.sleep(max(0.0, began_s + case.step_s - time.monotonic()))
             steps.append((began_s, time.monotonic() - began_s))
+            stepped_s = time.thread_time()
             outer.step()
+            own.append((time.thread_time() - stepped_s, outer.rounds.launched))
             if len(steps) == case.steps // 2:
                 choice = outer.choice
         ended_s = time.monotonic()
@@ -62,7 +66,9 @@ def island(case: Case, address: str, number: int) -> tuple[float, float, str]:
     def outside(first: int) -> float:
         return 1 - sum(seconds for _, seconds in steps[first:]) / (ended_s - steps[first][0])
 
-    return outside(0), outside(len(steps) // 5), choice
+    later = own[len(own) // 5 :]
+    own_s = sum(seconds for seconds, _ in later) / max(1, later[-1][1] - later[0][1])
+    return outside(0), outside(len(steps) // 5), own_s, choice
 
 
 async def measure(case: Case) -> str:
@@ -76,7 +82,7 @@ async def measure(case: Case) -> str:
                     for number in range(case.islands)
                 )
             )
-    in_all, later, choice = max(results)
+    in_all, later, own_s, choice = max(results)
     run = recipe.Situation(
         islands=case.islands,
         step=case.steps // 2,
@@ -92,7 +98,8 @@ async def measure(case: Case) -> str:
     return (
         f"| {case.exchange:g} | {case.steps:,} of {case.step_s:g} s | {100 * later:.1f} % "
         f"| {100 * in_all:.1f} % | {100 * waited / (waited + case.steps):.1f} % "
-        f"| {choice.partition(', outer')[0]} | {assumed.partition(', outer')[0]} |"
+        f"| {choice.partition(', outer')[0]} | {assumed.partition(', outer')[0]} "
+        f"| {1e3 * own_s:.1f} ms |"
     )
 
 
@@ -103,8 +110,11 @@ def main() -> None:
     parser.add_argument("--islands", type=int, default=2)
     parser.add_argument("--fragments", type=int, default=recipe.LARGE)
     arguments = parser.parse_args()
-    print("| exchange | steps | waits after a fifth | in all | forecast | measured | assumed |")
-    print("|---" * 7 + "|")
+    print(
+        "| exchange | steps | waits after a fifth | in all | forecast | measured | assumed "
+        "| own work a fragment |"
+    )
+    print("|---" * 8 + "|")
     for text in arguments.cases:
         exchange, steps, step_s = map(float, text.split(":"))
         case = Case(exchange, int(steps), step_s, arguments.islands, arguments.fragments)

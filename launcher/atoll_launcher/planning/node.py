@@ -218,7 +218,7 @@ def show(options: Mapping[str, Any], shape: Shape, *, as_json: bool) -> int:
     plain_console().print(table_of(head, rows))
     print(
         f"\ncopies for checkpoints and absent islands take up to {gib(fits[asked].copy_bytes)} "
-        "more: on disk, if the host's memory is short"
+        "more, in memory or on disk"
     )
     print(f"{asked} {verdict}")
     if options["tokens"] is not None:

@@ -13,7 +13,7 @@ The files, by topic:
     checkpoints    saved, relayout
     data           shares, roll_call
     the model      layout, attached_model, projected, shared_bounds, small_island
-    accelerators   outer_device, device_room, device_mean, slabs/
+    devices        outer_device, device_room, device_mean, slabs/
     the script     inner_loop
 
 It builds on `atoll.job` (the job's state and course), `atoll.island` (the processes of one island)
