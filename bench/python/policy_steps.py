@@ -4,8 +4,9 @@
     python bench/python/policy_steps.py site 3 --task pretrained --seeds 0
 
 A case is `site`, or the steps that an exchange takes. With `+kills`, an island gets SIGKILL ten
-times in the steps that the case has needed without. The site has the batches of all islands, the
-same learning rate, and no atoll. The islands are a real job with `AtollCallback(exchange_steps=)`.
+times in the steps that the case has needed without. The site has the batches of all islands and no
+atoll. It gets the best of the task's learning rates with the damping that `Auto` adds to AdamW, and
+then tries it undamped. The islands are a real job with that learning rate and `exchange_steps=`.
 
 The reward is that of the job's shared model: its exact chance of the right answer to held-out
 prompts. A run ends once that reaches the task's goal.
@@ -24,7 +25,7 @@ import signal
 import statistics
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ GOALS = {"3": 1.15, "10": 1.5, "3+kills": 1.1}
 class Task:
     """An island has `batch` completions in a step. The reward is measured `every` so many steps."""
 
-    lr: float
+    lrs: tuple[float, ...]
     batch: int
     goal: float
     most_steps: int
@@ -49,9 +50,22 @@ class Task:
 
 
 TASKS = {
-    "tiny": Task(lr=1e-3, batch=16, goal=0.8, most_steps=400, every=4, held_out=200),
-    "pretrained": Task(lr=3e-4, batch=8, goal=0.8, most_steps=200, every=3, held_out=20),
+    "tiny": Task((1e-3, 5e-4, 2e-3), batch=16, goal=0.8, most_steps=400, every=4, held_out=200),
+    "pretrained": Task((2e-3, 1e-3, 4e-3), batch=8, goal=0.8, most_steps=60, every=1, held_out=20),
 }
+
+
+@dataclass(frozen=True)
+class Run:
+    """It gives up after `most_steps`. An island is killed after each `kill_every` steps."""
+
+    task: str
+    case: str
+    seed: int
+    lr: float
+    most_steps: int
+    is_damped: bool = False
+    kill_every: int = 0
 
 
 def tiny_task() -> tuple[Any, Any, list[dict[str, str]], dict[str, Any]]:
@@ -84,7 +98,16 @@ def pretrained_task() -> tuple[Any, Any, list[dict[str, str]], dict[str, Any]]:
     return model, tokenizer, grpo.prompts().to_list(), {"peft_config": adapter}
 
 
-def train(folder: Path, name: str, case: str, seed: int, lr: float, kill_every: int) -> None:
+def damp(inner: Any) -> None:
+    """Gives a site's AdamW the step that `Auto` gives the islands'."""
+    from atoll.course.settings import FRESH
+    from atoll.job.inner_step import InnerStep
+    from atoll.methods.auto import recipe
+
+    InnerStep(inner, acts=True).adjust({"inner_gain": 1, FRESH: recipe.FRESH_PART})
+
+
+def train(folder: Path, run: Run) -> None:
     """Runs in each training process. The first island measures, and is never killed."""
     import datasets
     import grpo
@@ -95,6 +118,7 @@ def train(folder: Path, name: str, case: str, seed: int, lr: float, kill_every: 
     from atoll.trainers.huggingface import AtollCallback
 
     torch.set_num_threads(1)
+    name, case, seed, kill_every = run.task, run.case, run.seed, run.kill_every
     hf.set_seed(seed)
     task, island = TASKS[name], int(os.environ.get("ATOLL_ISLAND", "0")[-1])
     model, tokenizer, rows, more = tiny_task() if name == "tiny" else pretrained_task()
@@ -105,6 +129,10 @@ def train(folder: Path, name: str, case: str, seed: int, lr: float, kill_every: 
     job = None if case == "site" else AtollCallback(exchange_steps=float(case.partition("+")[0]))
 
     class Measure(hf.TrainerCallback):
+        def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            if run.is_damped:
+                damp(getattr(kwargs["optimizer"], "optimizer", kwargs["optimizer"]))
+
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             step, kill = state.global_step, state.global_step // (kill_every or math.inf)
             mark = folder / f"kill-{kill}"
@@ -124,9 +152,9 @@ def train(folder: Path, name: str, case: str, seed: int, lr: float, kill_every: 
     config = trl.GRPOConfig(
         str(folder / f"out-{island}"),
         seed=seed,
-        learning_rate=lr,
+        learning_rate=run.lr,
         lr_scheduler_type="constant",
-        max_steps=task.most_steps,
+        max_steps=run.most_steps,
         per_device_train_batch_size=task.batch * (1 if job else ISLANDS),
         num_generations=GROUP,
         max_completion_length=1,
@@ -143,30 +171,50 @@ def train(folder: Path, name: str, case: str, seed: int, lr: float, kill_every: 
     trl.GRPOTrainer(model, grpo.reward, config, data, **more).train()
 
 
-def run(name: str, case: str, seed: int, lr: float, kill_every: int) -> tuple[float, str]:
-    """Returns the steps to the goal, or infinity, and a remark."""
+def measure(run: Run) -> float:
+    """Prints and returns the steps to the goal, or infinity."""
     import forked
 
     imported = (*forked.TRAINING, "trl.trainer.grpo_trainer", "transformers.models.llama")
     with tempfile.TemporaryDirectory() as folder:
-        words = [__file__, "--train", json.dumps([folder, name, case, seed, lr, kill_every])]
+        words = [__file__, "--train", json.dumps([folder, asdict(run)])]
         job = ["-m", "atoll_launcher", "run", "--standalone", "--plain", "--threads=1"]
         job += [f"--islands={ISLANDS}", f"--max-restarts={KILLS}", f"--log-dir={folder}/logs"]
-        command = words if case == "site" else job + words
+        command = words if run.case == "site" else job + words
         done = forked.run(command, imported=imported, timeout=3600, cwd=folder)
         path = Path(folder, "curve")
         if done.returncode or not path.exists():
             raise SystemExit(
-                f"{case} has ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+                f"{run.case} has ended with {done.returncode}:\n{done.stdout}{done.stderr}"
             )
         curve = [json.loads(line) for line in path.read_text().splitlines()]
         kills = len([*Path(folder).glob("kill-*")])
     remark = f"reward {curve[0][1]:.2f} to {curve[-1][1]:.2f}"
-    if kill_every:
+    if run.kill_every:
         remark += (
             f", {kills} kills, {statistics.fmean(one[2] for one in curve):.1f} islands on average"
         )
-    return steps_to(TASKS[name].goal, curve), remark
+    steps = steps_to(TASKS[run.task].goal, curve)
+    needed = f"{steps:.1f}" if steps < math.inf else f"over {run.most_steps}"
+    script = f"learning rate {run.lr:g}" + ", damped" * run.is_damped
+    print(f"seed {run.seed}, {run.case}, {script}: {needed} steps ({remark})", flush=True)
+    return steps
+
+
+def best_site(name: str, seeds: list[int], lrs: list[float]) -> tuple[float, list[float]]:
+    """Returns the best learning rate and its steps. A setting ends once it cannot be the best."""
+    task, best = TASKS[name], (lrs[0], [math.inf])
+    for tried in [*lrs, None]:
+        lr, is_damped, steps = tried or best[0], tried is not None, []
+        for seed in seeds:
+            left = sum(best[1]) - sum(steps) + task.every
+            most = math.ceil(min(task.most_steps, left))
+            steps.append(measure(Run(name, "site", seed, lr, most, is_damped)))
+            if sum(steps) >= sum(best[1]):
+                break
+        else:
+            best = lr, steps
+    return best
 
 
 def steps_to(goal: float, curve: list[list[float]]) -> float:
@@ -182,26 +230,26 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", default=["site", *GOALS])
     parser.add_argument("--task", choices=TASKS, default="tiny")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--lr", type=float, help="in place of the task's learning rate")
+    parser.add_argument("--lr", type=float, nargs="+", help="in place of the task's")
     parser.add_argument("--train", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.train:
-        folder, *rest = json.loads(args.train)
-        train(Path(folder), *rest)
+        folder, run = json.loads(args.train)
+        train(Path(folder), Run(**run))
         return
-    task, steps = TASKS[args.task], {case: [] for case in args.cases}
-    for case in args.cases:
-        if (
-            case.endswith("+kills")
-            and case.removesuffix("+kills") not in [*steps][: [*steps].index(case)]
-        ):
+    task, steps = TASKS[args.task], {}
+    lrs, cases = args.lr or [*task.lrs], [case for case in args.cases if case != "site"]
+    for at, case in enumerate(cases):
+        if case.removesuffix("+kills") not in [*cases[:at], case]:
             parser.error(f"{case} must follow the same case without kills")
-    for seed, case in itertools.product(args.seeds, args.cases):
+    lr = lrs[0]
+    if "site" in args.cases:
+        lr, steps["site"] = best_site(args.task, args.seeds, lrs)
+    for seed, case in itertools.product(args.seeds, cases):
         plain = steps[case.removesuffix("+kills")][-1] if case.endswith("+kills") else 0
         kill_every = math.ceil(min(plain, task.most_steps) / KILLS)
-        needed, remark = run(args.task, case, seed, args.lr or task.lr, kill_every)
-        steps[case].append(needed)
-        print(f"seed {seed}, {case}: {needed:.0f} steps ({remark})", flush=True)
+        run = Run(args.task, case, seed, lr, task.most_steps, kill_every=kill_every)
+        steps.setdefault(case, []).append(measure(run))
     for case, own in steps.items():
         base = case.removesuffix("+kills") if case.endswith("+kills") else "site"
         text = f"{case}: {statistics.fmean(own):.0f} steps on average"
