@@ -108,6 +108,7 @@ class AtollCallback(TrainerCallback):
             schedules=[trainer.lr_scheduler],
             keep=self._trl.keep,
         )
+        self._trl.seed_engine()
         self._loss: torch.Tensor | None = None
         self._done_at = dict.fromkeys(("log", "evaluate", "save"), rounds.steps_done)
         self._is_fed = False

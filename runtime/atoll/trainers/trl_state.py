@@ -1,16 +1,19 @@
 """Makes what TRL's trainers hold beside the model follow the job.
 
-That is their place in a block of prompts, the weights of a generation engine, a reference model
-that follows the policy, and the coefficient of an adaptive entropy bonus. A Trainer without them is
-left alone.
+That is their place in a block of prompts, the weights and seeds of a generation engine, a reference
+model that follows the policy, and the coefficient of an adaptive entropy bonus. A Trainer without
+them is left alone.
 
 Thread: the user's. All processes of an island make the same calls.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Mapping
+import random
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -18,13 +21,16 @@ if TYPE_CHECKING:
     from atoll.trainers.rounds import TrainerRounds
 
 _ENTROPY = ("entropy_coef", "_last_world_entropy")
+_BY_PROMPT = ("features", "images")
+_REQUESTS = 64
+"""TRL keeps this many connections to a vLLM server."""
 
 
 class TrlState:
     """Serves one training. The method must get `keep`, so that joiners and checkpoints have it."""
 
     def __init__(self, trainer: Any, rounds: TrainerRounds, overrides: Overrides) -> None:
-        self._trainer, self._rounds = trainer, rounds
+        self._trainer, self._rounds, self._overrides = trainer, rounds, overrides
         self._reference: _Reference | None = None
         self.keep: dict[str, object] = {}
         for callback in trainer.callback_handler.callbacks:
@@ -33,6 +39,24 @@ class TrlState:
                 overrides.set(callback, "on_step_end", lambda *_, **__: None)
         if getattr(trainer, "use_adaptive_entropy", False):
             self.keep["entropy bonus"] = _Attributes(trainer, _ENTROPY)
+
+    def seed_engine(self) -> None:
+        """Gives the island its own seeds where an engine does not draw from the global generators.
+        Call it once the job has begun."""
+        trainer, rounds = self._trainer, self._rounds
+        if not rounds.session.draws.are_apart:
+            return
+        engine = getattr(trainer, "vllm_generation", trainer)
+        options = getattr(engine, "generation_kwargs", None) or {}
+        seeds = random.Random(rounds.seed(options.get("seed") or trainer.args.seed))
+        if (client := getattr(engine, "vllm_client", None)) is not None:
+            self._overrides.wrap(client, "generate", functools.partial(_seeded_requests, seeds))
+        elif options.get("seed") is not None:
+            own = {**options, "seed": seeds.getrandbits(31)}
+            self._overrides.set(engine, "generation_kwargs", own)
+        batching = getattr(trainer, "continuous_batching_config", None)
+        if getattr(batching, "seed", None) is not None:
+            self._overrides.set(batching, "seed", seeds.getrandbits(31))
 
     def before_step(self) -> None:
         """Call it before each optimizer step. The model may have changed since the last."""
@@ -57,6 +81,39 @@ class TrlState:
         train = metrics.get("train") if isinstance(metrics, Mapping) else None
         rewards = train.get("reward", ()) if isinstance(train, Mapping) else ()
         return [one for one in rewards if isinstance(one, float) and math.isfinite(one)]
+
+
+def _seeded_requests(
+    seeds: random.Random,
+    generate: Callable[..., dict[str, Any]],
+    prompts: Sequence[Any],
+    *args: Any,
+    **options: Any,
+) -> dict[str, Any]:
+    """Asks a vLLM server for the completions with seeds, because every site's begins with 0.
+
+    All prompts of a request draw the same numbers from its seed. They are therefore spread over
+    many requests, and neighbors, which may be of one group, never share one.
+    """
+    if args or not (count := min(len(prompts), _REQUESTS)):
+        return generate(prompts, *args, **options)
+
+    def ask(first: int, seed: int) -> dict[str, Any]:
+        own = {key: options[key][first::count] for key in _BY_PROMPT if options.get(key)}
+        own["generation_kwargs"] = {**(options.get("generation_kwargs") or {}), "seed": seed}
+        return generate(prompts=prompts[first::count], **options | own)
+
+    def rows(name: str, prompt: int) -> list[Any]:
+        at, first = divmod(prompt, count)
+        each = len(answers[first][name]) // len(prompts[first::count])
+        return list(answers[first][name][at * each : (at + 1) * each])
+
+    with ThreadPoolExecutor(count, "atoll-generate") as threads:
+        answers = [*threads.map(ask, range(count), [seeds.getrandbits(31) for _ in range(count)])]
+    return {
+        name: some and [row for prompt in range(len(prompts)) for row in rows(name, prompt)]
+        for name, some in answers[0].items()
+    }
 
 
 class _Reference:

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,6 +11,9 @@ from trainer_island import digest_of, make_model, policy_trainer, prompts_of
 from trainer_job import needs
 
 from atoll.data.journal import audit
+from atoll.trainers.overrides import Overrides
+from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.trl_state import TrlState
 from variants import full
 
 pytestmark = needs("transformers", "accelerate", "trl")
@@ -183,3 +187,40 @@ def test_a_resumed_job_has_its_reference_model_and_entropy_bonus(tmp_path):
     pairs = zip(first.ref_model.parameters(), second.ref_model.parameters(), strict=True)
     assert all(itertools.starmap(torch.equal, pairs))
     assert digest_of(first.ref_model) != digest_of(make_model())
+
+
+def test_islands_send_a_vllm_server_seeds_of_their_own():
+    """TRL's own client makes the requests. The server's stand-in answers with a prompt's seed."""
+    from trl.generation.vllm_client import VLLMClient
+
+    def post(url, json):
+        assert json["stop_token_ids"] == [0]
+        choices = [
+            {"prompt_token_ids": one, "token_ids": [*one, json["seed"] + n], "logprobs": None}
+            for one in json["prompt"]
+            for n in range(json["n"])
+        ]
+        return {"choices": choices}
+
+    def seeds_of(island):
+        client = object.__new__(VLLMClient)
+        client.model, client.base_url, client._post = "model", "", post
+        rounds = TrainerRounds(None, rounds=None, settings=None, options={})
+        rounds._session = SimpleNamespace(island=island, draws=SimpleNamespace(are_apart=True))
+        rounds._method = SimpleNamespace(round=0)
+        trainer = SimpleNamespace(
+            args=SimpleNamespace(seed=42),
+            callback_handler=SimpleNamespace(callbacks=[]),
+            vllm_generation=SimpleNamespace(vllm_client=client),
+        )
+        with Overrides() as overrides:
+            TrlState(trainer, rounds, overrides).seed_engine()
+            prompts, given = [[n] for n in range(70)], {"stop_token_ids": [0], "seed": 1}
+            answers = [client.generate(prompts=prompts, n=2, generation_kwargs=given) for _ in "ab"]
+        for answer in answers:
+            assert (answer["prompt_ids"], answer["logprobs"]) == (prompts, None)
+            assert [ids[0] for ids in answer["completion_ids"]] == sorted([*range(70)] * 2)
+        return {ids[1] for answer in answers for ids in answer["completion_ids"]}
+
+    assert len(seeds_of("palm") | seeds_of("reef")) == 2 * 2 * 2 * 64
+    assert seeds_of("palm") == seeds_of("palm")
