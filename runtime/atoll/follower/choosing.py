@@ -1,4 +1,4 @@
-"""Finds a version among the suppliers' offers. Pure.
+"""Finds a version among the suppliers' offers, and tells when the job has gone back. Pure.
 
 A version is what all processes of one island offer for one round. Shards of several islands might
 not belong together, since some methods keep another model on each.
@@ -17,6 +17,7 @@ class Choice:
     """An island's offers by shard. `round` is the latest among them."""
 
     training: int
+    rollback: int
     round: int
     offers: tuple[pb.Offer, ...]
 
@@ -34,26 +35,44 @@ def choose(
 ) -> Choice | None:
     """Returns the best answer to the wish that can be fetched from the `linked` suppliers.
 
-    An earlier training comes first, because its last version is about to go. Then a patch goes
-    before a whole model, and a later round before an earlier one.
+    An earlier training comes first, because its last version is about to go. Undone rounds come
+    last. Then a patch goes before a whole model, and a later round before an earlier one.
     """
-    islands: dict[tuple[int, str, int], dict[int, pb.Offer]] = {}
+    islands: dict[tuple[int, int, str, int], dict[int, pb.Offer]] = {}
     for one in suppliers:
         for offer in one.offers:
             if offer.wish == wish and holders_of(offer, suppliers, linked):
-                islands.setdefault((one.training, one.island, one.shards), {})[one.shard] = offer
+                key = one.training, one.rollback, one.island, one.shards
+                islands.setdefault(key, {})[one.shard] = offer
     choices = [
         Choice(
             training=training,
+            rollback=rollback,
             round=max(offer.round for offer in offers.values()),
             offers=tuple(offers[shard] for shard in range(shards)),
         )
-        for (training, _, shards), offers in islands.items()
+        for (training, rollback, _, shards), offers in islands.items()
         if offers.keys() == set(range(shards))
     ]
     return min(
-        choices, key=lambda c: (not c.is_version, c.training, c.is_whole, -c.round), default=None
+        choices,
+        key=lambda c: (not c.is_version, c.training, -c.rollback, c.is_whole, -c.round),
+        default=None,
     )
+
+
+def has_gone_back(news: pb.FollowNews, training: int, round_: int, rollback: int) -> bool:
+    """Returns whether the job has undone this round, which came after that rollback."""
+    if any(one.training == training and one.rollback > rollback for one in news.suppliers):
+        return True
+    if not (news.round and news.suppliers):
+        return False
+    # A member that trains may have a round that it has not reported yet.
+    ends = [
+        (one.training, one.last_round) if one.last_round else (news.training, news.round + 1)
+        for one in news.suppliers
+    ]
+    return max((news.training, news.round), *ends) < (training, round_)
 
 
 def holders_of(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -19,6 +19,7 @@ from atoll.checkpoint.write import PARAMETERS
 from atoll.export.trained import BUFFERS
 from atoll.methods.outer import Nesterov
 from atoll.pb import control_pb2 as pb
+from atoll.rounds.joining.routes import ROW_NUMEL
 from atoll.rounds.ops import Mean
 from atoll.rounds.state_buffer import StateBuffer
 from atoll.supply.patches import Flat
@@ -112,20 +113,25 @@ class Part:
     def _replay(self, state: Flat, steps: Sequence[Any], rows: Iterator[memoryview]) -> None:
         settings, kinds = self._layout["settings"], self._layout["kinds"]
         step = Nesterov(settings["outer_lr"], settings.get("outer_momentum"))
+        spare = torch.empty(len(kinds), ROW_NUMEL, device="cpu")
         for fragment, codec, changed, count in steps:
-            packed = (bytearray(zstandard.decompress(row)) for row in islice(rows, count))
-            mean = torch.cat(
-                [unpacked(torch.frombuffer(one, dtype=torch.uint8), codec) for one in packed]
-            )
             step.adjust(changed)
-            for name, (own_fragment, begin) in self._layout["places"].items():
-                if own_fragment != fragment or not (numel := self._flat.tensors[name].numel()):
-                    continue
-                current = {kind: state.tensors[f"{kind}/{name}"].view(-1) for kind in kinds}
-                out = StateBuffer(
-                    tensors={kind: torch.empty(numel, device="cpu") for kind in kinds}
-                )
-                total = mean[begin : begin + numel].view(numel)
-                step.take(StateBuffer(tensors=current), Mean(total=total), out)
-                for kind, vector in current.items():
-                    vector.copy_(out.tensors[kind])
+            spans = sorted(
+                (begin, begin + self._flat.tensors[name].numel(), name)
+                for name, (own, begin) in self._layout["places"].items()
+                if own == fragment
+            )
+            for at, row in zip(range(0, count * ROW_NUMEL, ROW_NUMEL), rows, strict=False):
+                packed = torch.frombuffer(bytearray(zstandard.decompress(row)), dtype=torch.uint8)
+                update = unpacked(packed, codec)  # Only a row at a time stays in the cache.
+                for begin, end, name in spans:
+                    first, last = max(begin, at), min(end, at + len(update))
+                    if first >= last:
+                        continue
+                    inside = slice(first - begin, last - begin)
+                    current = {k: state.tensors[f"{k}/{name}"].view(-1)[inside] for k in kinds}
+                    out = dict(zip(kinds, spare[:, : last - first], strict=True))
+                    mean = Mean(total=update[first - at : last - at])
+                    step.take(StateBuffer(tensors=current), mean, StateBuffer(tensors=out))
+                    for kind, vector in current.items():
+                        vector.copy_(out[kind])

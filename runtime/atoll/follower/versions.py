@@ -24,7 +24,7 @@ import xxhash
 from atoll import errors
 from atoll.control.followers import FOLLOWER
 from atoll.export.trained import Trained, put_together
-from atoll.follower.choosing import Choice, choose
+from atoll.follower.choosing import Choice, choose, has_gone_back
 from atoll.follower.download import Downloads
 from atoll.follower.part import Part
 from atoll.membership.detours import ticket
@@ -50,6 +50,8 @@ _DOUBT_S = 2.0
 """How long to wait for a patch once a whole model is offered, and for a job that seems to have gone
 back to say otherwise."""
 _NOTICE_S = 10.0
+_SPACED_S = 10.0
+"""A follower that leaves more time between two versions is taken to skip rounds."""
 _MOST_FAILURES = 3
 _KEPT_REPORTS, _MOST_FIGURES, _LONGEST_NAME = 16, 32, 64
 
@@ -114,6 +116,8 @@ class Follower:
         self._way, self._said = "", ""
         self._held: _Held | None = None
         self._used: _Held | None = None
+        self._seen: tuple[int, int, int] | None = None  # the last offer's place in the job
+        self._ahead_s = math.inf  # since when the job has seemed to be behind that
         self._is_closed = self._has_connected = False
 
     def __enter__(self) -> Follower:
@@ -138,8 +142,8 @@ class Follower:
                     yield
                     while time.monotonic() < next_s and not (self._is_unused or self.is_over):
                         time.sleep(min(_POLL_S, self._every_s))
-        news = self._link.news
-        if self._held is None or self._held[:2] < (news.training, news.round):
+        news, note = self._link.news, self._note
+        if self._held is None or (note.training, note.round) < (news.training, news.round):
             own = f"round {self._used[1]}" if self._used else "none"
             raise errors.StateUnavailable(
                 f"the job has ended with round {news.round}, and the last version that "
@@ -184,21 +188,17 @@ class Follower:
     def _fetch(self, until: Callable[[], bool]) -> bool:
         """Brings `parts` to a later version. Returns False if `until` has come true first."""
         link, own = self._link, self._note
-        seen = own.training, own.round
-        self._wish(own.training, own.round + 1)
+        with self._note_lock:
+            self._wish(own.training, own.round + 1)
         lead = failures = 0
-        whole_s = behind_s = calm_s = time.monotonic()
+        whole_s = calm_s = time.monotonic()
         while not (until() or self._is_closed):
             news, now_s = link.news, time.monotonic()
             choice = choose(news.suppliers, self._wishes, link.linked)
             calm_s = self._explain_wait(news, calm_s)
             whole_s = whole_s if choice else now_s
-            behind_s = behind_s if _is_behind(news, *seen) else now_s
-            if now_s > behind_s + _DOUBT_S:
-                seen = 0, 0
-                self._wish(0, 0, has=seen)
-            elif choice and not choice.is_version:  # A round has ended between two shards' answers.
-                seen, lead = (choice.training, choice.round), 2 * lead + 1
+            if choice and not choice.is_version:  # A round has ended between two shards' answers.
+                self._seen, lead = (choice.training, choice.round, choice.rollback), 2 * lead + 1
                 self._wish(choice.training, choice.round + lead // 2)
             elif choice and (now_s > whole_s + _DOUBT_S or not self._may_improve(choice, news)):
                 if (is_intact := self._take(choice)) is None:
@@ -243,6 +243,8 @@ class Follower:
             self._held = choice.training, choice.round, [part.digest for part in self.parts]
         with self._note_lock:
             self._note.training, self._note.round = choice.training, choice.round
+            self._note.rollback = choice.rollback
+            self._seen = choice.training, choice.round, choice.rollback
             self._note.ClearField("wish")
             self._say()
         return True
@@ -311,15 +313,13 @@ class Follower:
 
     # --- the note, and the links ------------------------------------------------------------------
 
-    def _wish(self, training: int, round_: int, has: tuple[int, int] | None = None) -> None:
+    def _wish(self, training: int, round_: int) -> None:
         with self._note_lock:
             self._wishes += 1
-            held = [part.held() for part in self.parts]
-            wish = pb.Wish(
-                number=self._wishes, training=training, round=round_, dtype=self._dtype, held=held
-            )
+            wish = pb.Wish(number=self._wishes, training=training, round=round_, dtype=self._dtype)
+            wish.held.extend(part.held() for part in self.parts)
+            wish.is_spaced = self._every_s > _SPACED_S
             self._note.wish.CopyFrom(wish)
-            self._note.training, self._note.round = has or (self._note.training, self._note.round)
             self._say()
 
     def _report(self, round_: int, figures: Mapping[str, Any]) -> None:
@@ -363,11 +363,16 @@ class Follower:
         link.keep(routes)
         with self._note_lock:
             self._note.relayed[:] = sorted(relayed)
+            self._notice_going_back(news)
             self._say()
         return _POLL_S
 
-
-def _is_behind(news: pb.FollowNews, training: int, round_: int) -> bool:
-    """Returns whether the job has gone back from this round. Members may lag by one."""
-    is_training = news.round and any(not one.last_round for one in news.suppliers)
-    return bool(is_training) and (news.training, news.round + 1) < (training, round_)
+    def _notice_going_back(self, news: pb.FollowNews) -> None:
+        """Asks for any round once the job has undone this follower's, also while that is busy."""
+        now_s, is_ahead = time.monotonic(), self._seen and has_gone_back(news, *self._seen)
+        self._ahead_s = min(self._ahead_s, now_s) if is_ahead else math.inf
+        if now_s > self._ahead_s + _DOUBT_S:
+            self._seen = None
+            self._note.training = self._note.rollback = self._note.round = 0
+            if self._note.HasField("wish"):
+                self._wish(0, 0)

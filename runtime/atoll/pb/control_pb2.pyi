@@ -1053,18 +1053,20 @@ class HeldPart(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., op_index: _Optional[int] = ..., has_state: bool = ..., excess_bytes: _Optional[int] = ...) -> None: ...
 
 class Wish(_message.Message):
-    __slots__ = ("number", "training", "round", "dtype", "held")
+    __slots__ = ("number", "training", "round", "dtype", "held", "is_spaced")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    IS_SPACED_FIELD_NUMBER: _ClassVar[int]
     number: int
     training: int
     round: int
     dtype: str
     held: _containers.RepeatedCompositeFieldContainer[HeldPart]
-    def __init__(self, number: _Optional[int] = ..., training: _Optional[int] = ..., round: _Optional[int] = ..., dtype: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldPart, _Mapping]]] = ...) -> None: ...
+    is_spaced: bool
+    def __init__(self, number: _Optional[int] = ..., training: _Optional[int] = ..., round: _Optional[int] = ..., dtype: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldPart, _Mapping]]] = ..., is_spaced: bool = ...) -> None: ...
 
 class Figures(_message.Message):
     __slots__ = ("number", "round", "values")
@@ -1084,7 +1086,7 @@ class Figures(_message.Message):
     def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., values: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class Follower(_message.Message):
-    __slots__ = ("id", "name", "training", "round", "wish", "relayed", "reports", "place", "certificate", "connected")
+    __slots__ = ("id", "name", "training", "round", "wish", "relayed", "reports", "place", "certificate", "connected", "rollback")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
@@ -1095,6 +1097,7 @@ class Follower(_message.Message):
     PLACE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     name: str
     training: int
@@ -1105,7 +1108,8 @@ class Follower(_message.Message):
     place: int
     certificate: str
     connected: bool
-    def __init__(self, id: _Optional[bytes] = ..., name: _Optional[str] = ..., training: _Optional[int] = ..., round: _Optional[int] = ..., wish: _Optional[_Union[Wish, _Mapping]] = ..., relayed: _Optional[_Iterable[bytes]] = ..., reports: _Optional[_Iterable[_Union[Figures, _Mapping]]] = ..., place: _Optional[int] = ..., certificate: _Optional[str] = ..., connected: bool = ...) -> None: ...
+    rollback: int
+    def __init__(self, id: _Optional[bytes] = ..., name: _Optional[str] = ..., training: _Optional[int] = ..., round: _Optional[int] = ..., wish: _Optional[_Union[Wish, _Mapping]] = ..., relayed: _Optional[_Iterable[bytes]] = ..., reports: _Optional[_Iterable[_Union[Figures, _Mapping]]] = ..., place: _Optional[int] = ..., certificate: _Optional[str] = ..., connected: bool = ..., rollback: _Optional[int] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("follower", "wish", "round", "is_whole", "manifest_bytes", "manifest_digest")
@@ -1124,7 +1128,7 @@ class Offer(_message.Message):
     def __init__(self, follower: _Optional[bytes] = ..., wish: _Optional[int] = ..., round: _Optional[int] = ..., is_whole: bool = ..., manifest_bytes: _Optional[int] = ..., manifest_digest: _Optional[str] = ...) -> None: ...
 
 class Supplier(_message.Message):
-    __slots__ = ("id", "island", "shard", "shards", "training", "endpoints", "offers", "last_round", "problem")
+    __slots__ = ("id", "island", "shard", "shards", "training", "endpoints", "offers", "last_round", "problem", "rollback")
     ID_FIELD_NUMBER: _ClassVar[int]
     ISLAND_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -1134,6 +1138,7 @@ class Supplier(_message.Message):
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ROUND_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     island: str
     shard: int
@@ -1143,7 +1148,8 @@ class Supplier(_message.Message):
     offers: _containers.RepeatedCompositeFieldContainer[Offer]
     last_round: int
     problem: str
-    def __init__(self, id: _Optional[bytes] = ..., island: _Optional[str] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., training: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[Offer, _Mapping]]] = ..., last_round: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+    rollback: int
+    def __init__(self, id: _Optional[bytes] = ..., island: _Optional[str] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., training: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[Offer, _Mapping]]] = ..., last_round: _Optional[int] = ..., problem: _Optional[str] = ..., rollback: _Optional[int] = ...) -> None: ...
 
 class FollowNote(_message.Message):
     __slots__ = ("follower", "supplier")

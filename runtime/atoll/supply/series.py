@@ -31,6 +31,7 @@ from atoll.checkpoint.write import PARAMETERS
 from atoll.state.manifest import Manifest, bytes_of, describe, encode
 from atoll.supply import patches
 from atoll.supply.patches import Flat
+from atoll.vectors.lossless import unpacked
 
 if TYPE_CHECKING:
     from atoll.checkpoint.write import Snapshot
@@ -70,13 +71,15 @@ class Series:
         self._digest, self._op_index, self._line = "", -1, None
         self._changes: deque[tuple[str, list[bytes]]] = deque()  # with the digest before each
 
-    def parcel(self, snapshot: Snapshot, held: pb.HeldPart) -> Parcel:
-        """Returns the way from what a follower has to the snapshot's version."""
+    def parcel(self, snapshot: Snapshot, held: pb.HeldPart, *, is_spaced: bool = False) -> Parcel:
+        """Returns the way from what a follower has to the snapshot's version. Unless it
+        `is_spaced`, it begins with the state, if the averaged updates would beat its patches."""
         self._capture(snapshot)
-        rows = self._patch_from(held.digest)
-        way, rows = (
-            ("whole", [*map(patches.whole, self._flat.rows)]) if rows is None else ("patch", rows)
-        )
+        way, rows = "patch", self._patch_from(held.digest)
+        if not (held.digest or is_spaced) and self._favors_steps(snapshot):
+            way, rows = "state", self._state(snapshot)
+        elif rows is None:
+            way, rows = "whole", [*map(patches.whole, self._flat.rows)]
         values: dict[str, Any] = {"digest": self._digest, "op_index": self._op_index, "excess": 0}
         if held.op_index and (steps := self._steps(held.op_index, less_than=_size(rows))):
             values["excess"] = held.excess_bytes + _size(rows) - _size(steps[1])
@@ -137,13 +140,28 @@ class Series:
             return None
         described, rows, compressor = [], [], zstandard.ZstdCompressor(level=1)
         for step, data in kept:
-            view = bytes_of(data)
-            table, rest = json.loads(bytes(view[: step.table_bytes])), view[step.table_bytes :]
-            described.append(
-                [step.fragment, table["codec"], table["changed"], len(table["pieces"])]
-            )
-            rows += [compressor.compress(rest[at : at + size]) for at, size, _ in table["pieces"]]
+            table, pieces = _opened(step, data)
+            described.append([step.fragment, table["codec"], table["changed"], len(pieces)])
+            rows += [compressor.compress(bytes_of(piece)) for piece in pieces]
         return described, rows
+
+    def _favors_steps(self, snapshot: Snapshot) -> bool:
+        """Returns whether a row of the last averaged update is smaller than a patch that adds it to
+        the largest parameter."""
+        means = self._traits.means
+        if not (kept := means and means.of_ops(range(self._op_index - 1, self._op_index))):
+            return False
+        table, pieces = _opened(*kept[0])
+        name, own = max(self._flat.tensors.items(), key=lambda item: item[1].numel())
+        piece = pieces[(len(pieces) - 1) // 2]
+        update = unpacked(piece, table["codec"])
+        count = min(len(update), own.numel())
+        before = snapshot.groups[PARAMETERS][name].reshape(-1)[:count].cpu()
+        old, new = (
+            one.to(own.dtype).view(torch.uint8).numpy().view(f"u{own.itemsize}")
+            for one in (before, before - update[:count])
+        )
+        return len(patches.change(old, new)) * len(update) > len(piece) * count
 
     def _state(self, snapshot: Snapshot) -> list[bytes]:
         state = Flat(state_entries(self._flat.entries, self._traits.kinds))
@@ -163,6 +181,12 @@ class Series:
         text = torch.frombuffer(bytearray(json.dumps(layout).encode()), dtype=torch.uint8)
         files = {LAYOUT: text, **snapshot.groups.get(DESCRIPTION, {})}
         return zstandard.compress(b"".join(chunks_of(files)))
+
+
+def _opened(step: Any, data: torch.Tensor) -> tuple[dict[str, Any], list[torch.Tensor]]:
+    """Returns the table of a past step, and the pieces of its averaged update."""
+    table, rest = json.loads(bytes(bytes_of(data[: step.table_bytes]))), data[step.table_bytes :]
+    return table, [rest[at : at + size] for at, size, _ in table["pieces"]]
 
 
 def _size(rows: Sequence[bytes]) -> int:

@@ -10,6 +10,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from atoll.checkpoint import rollbacks
 from atoll.config import advertised_hosts
 from atoll.control.followers import SUPPLIER
 from atoll.membership.messages import HOST_RELAY
@@ -43,6 +44,10 @@ def rate_for_followers(*, own: float, link: float, cap: float) -> float:
     the session's links, and `link` their bandwidth, which is 0 if unknown, as is no `cap`."""
     link = link or cap or _ASSUMED_BYTES_PER_S
     return _TRICKLE * link if own > _BUSY * link else (1 - _BUSY) * cap
+
+
+def _version_of(follower: pb.Follower) -> tuple[int, int, int]:
+    return follower.training, follower.rollback, follower.round
 
 
 @dataclass(slots=True, kw_only=True)
@@ -115,7 +120,7 @@ class Serving:
             return None
         newest = self._training, max(snapshots)
         if self._supplier.is_over:  # The round that it has wished for may never come.
-            return snapshots[newest[1]] if newest > (follower.training, follower.round) else None
+            return snapshots[newest[1]] if self._last > _version_of(follower) else None
         if newest < (wish.training, wish.round):
             return None
         return snapshots.get(wish.round) or snapshots[newest[1]]
@@ -127,9 +132,9 @@ class Serving:
         dtypes = dict.fromkeys(traits.dtypes, wish.dtype) if wish.dtype in DTYPES else traits.dtypes
         series = self._series.setdefault(tuple(dtypes.values()), Series(dtypes, traits))
         held = wish.held[shard] if len(wish.held) == supplier.settings.shards else pb.HeldPart()
-        key = series, snapshot.round, held.SerializeToString()
+        key = series, snapshot.round, held.SerializeToString(), wish.is_spaced
         known = (answer.parcel for answer in self._answers.values() if answer.key == key)
-        parcel = next(known, None) or series.parcel(snapshot, held)
+        parcel = next(known, None) or series.parcel(snapshot, held, is_spaced=wish.is_spaced)
         offer = pb.Offer(
             follower=follower.id,
             wish=wish.number,
@@ -167,8 +172,18 @@ class Serving:
             offers=offers,
             last_round=max(supplier.snapshots, default=0) if supplier.is_over else 0,
             problem=supplier.problem,
+            rollback=self._rollback,
         )
         link.say(pb.FollowNote(supplier=own))
+
+    @property
+    def _rollback(self) -> int:
+        snapshots = self._supplier.snapshots.values()
+        return rollbacks.generation(*(one.values.get("line", "") for one in snapshots))
+
+    @property
+    def _last(self) -> tuple[int, int, int]:
+        return self._training, self._rollback, max(self._supplier.snapshots, default=0)
 
     def _is_done(self) -> bool:
         link, supplier, now_s = self._link, self._supplier, time.monotonic()
@@ -179,8 +194,10 @@ class Serving:
         donated = link.ops.engine.stats().donated_bytes if link.ops else 0
         if not self._ended_s or donated != self._donated_bytes:
             self._ended_s, self._moved_s = self._ended_s or now_s, now_s
-        self._donated_bytes, last = donated, (self._training, max(supplier.snapshots))
-        is_missed = any((one.training, one.round) < last for one in link.news.followers)
+        self._donated_bytes, last = donated, self._last
+        # A follower at a later round has yet to notice that the job went back.
+        had = map(_version_of, link.news.followers)
+        is_missed = any(one != last and one[:2] <= last[:2] for one in had)
         is_late = now_s > min(self._moved_s + _QUIET_S, self._ended_s + _HAND_OVER_S)
         return is_late or (bool(link.news.secret) and not is_missed)
 

@@ -1,4 +1,4 @@
-from atoll.follower.choosing import choose, holders_of
+from atoll.follower.choosing import choose, has_gone_back, holders_of
 from atoll.pb import control_pb2 as pb
 
 
@@ -33,3 +33,17 @@ def test_a_version_is_one_round_of_all_shards_of_one_island():
     assert chosen(a0, b1) is None
     assert chosen(a0, a1) == (1, 6, False)
     assert chosen(a0, a1, b0, b1) == (1, 5, True)
+
+
+def test_a_job_has_gone_back_if_it_is_behind_or_has_had_another_rollback():
+    def is_undone(round_, *suppliers):
+        suppliers = [pb.Supplier(training=1, **one) for one in suppliers]
+        return has_gone_back(pb.FollowNews(training=1, round=round_, suppliers=suppliers), 1, 9, 5)
+
+    assert not is_undone(8, {"rollback": 5})
+    assert is_undone(7, {"rollback": 5})
+    assert is_undone(9, {"rollback": 6})
+    assert is_undone(8, {"last_round": 8})
+    assert not is_undone(8, {"last_round": 9})
+    assert not is_undone(8, {"last_round": 3}, {})
+    assert not is_undone(3)

@@ -3,7 +3,9 @@
 import json
 import os
 import re
+import shutil
 import signal
+import subprocess
 import threading
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import followed_job
 import grpc
 import pytest
 import safetensors.torch
+import test_reach
 import torch
 from followed_job import allow, truth
 
@@ -38,10 +41,10 @@ def start(folder, *launcher, script=(), allowed=1, **options):
 class Command:
     """A running `atoll follow`."""
 
-    def __init__(self, folder, *words, name="follower"):
+    def __init__(self, folder, *words, name="follower", **options):
         self.to, self._log = folder / "model", folder / f"{name}.log"
         words = ["-m", "atoll_launcher", "follow", "--to", self.to, "--every", "0", *words]
-        self.process = forked.start(words, log=self._log, cwd=folder)
+        self.process = forked.start(words, log=self._log, cwd=folder, **options)
 
     def __enter__(self):
         return self
@@ -225,6 +228,85 @@ def test_a_follower_gets_a_stopped_jobs_last_round_and_waits_for_its_resume(tmp_
             allow(tmp_path, 10)
             assert follower.process.wait(launched.DEADLINE_S) == 0, follower.log()
     assert_has(follower.to, truth(tmp_path, 10))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("last", [3, 5])
+def test_a_resting_follower_does_not_keep_a_round_that_was_undone(tmp_path, last):
+    env = os.environ | {"ATOLL_CHECKPOINT_EVERY": "1", "ATOLL_CHECKPOINT_KEEP": "20"}
+    job, address = start(tmp_path, "--islands=1", env=env, allowed=5)
+    with job:
+        job.until_round(5)
+        with Command(tmp_path, address, "--every", "1h") as follower:
+            follower.until_round(5)
+            allow(tmp_path, last)
+            truth(tmp_path, last).unlink()
+            words = ["rollback", address, "--to", 1, "--skip-data"]
+            job.until(lambda: launched.atoll(*words).returncode == 0)
+            job.until(truth(tmp_path, last).exists)
+            assert launched.atoll("stop", address).returncode == 0
+            launched.until(lambda: len(follower.versions()) > 1, "the last version")
+            follower.until_round(last)
+            assert_has(follower.to, truth(tmp_path, last))
+
+
+NAT = """table ip router {
+    chain hidden { type nat hook postrouting priority 100; oifname "way" masquerade; }
+    chain unasked { type filter hook forward priority 0; iifname "way" ct state new drop; }
+}"""
+FIREWALL = """table ip site { chain closed {
+    type filter hook input priority 0; iifname "home0" tcp dport != { 7000, 7001 } drop;
+}; }"""
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_follower_behind_nat_dials_the_islands_or_their_relay(tmp_path, is_relayed):
+    """The first home is a router, and the second is behind it."""
+    certs, host = tmp_path / "certs", test_reach.hub_address(0)
+    assert launched.atoll("certs", "init", "--job", "reef", "--dir", certs).returncode == 0
+    with test_reach.namespaces(2) as (hub, (router, home)):
+        for line in (
+            f"ip -n {hub} link set home1 netns {router}",
+            f"ip -n {router} addr add {test_reach.hub_address(1)}/24 dev home1",
+            f"ip -n {router} link set home1 up",
+        ):
+            test_reach.run(*line.split())
+        inside = ["ip", "netns", "exec"]
+        test_reach.run(*inside, router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+        for space, rules in [(router, NAT), (hub, FIREWALL)][: 1 + is_relayed]:
+            subprocess.run([*inside, space, "nft", "-f", "-"], input=rules, text=True, check=True)
+        words = ["--job=reef", "--authority", certs, "--islands=1", "--listen=0.0.0.0:7000"]
+        job, _ = start(tmp_path, *words, "--advertise", host, "--relay-port=7001", namespace=hub)
+        with job:
+            words = ["--dir", certs, "--enroll", f"{host}:7000", "--island", "judge", "--follower"]
+            token = launched.atoll("token", *words, namespace=hub).stdout.strip()
+            words = [f"{host}:7000", "--tls", tmp_path / "judge"]
+            env = os.environ | {"ATOLL_TOKEN": token}
+            with Command(tmp_path, *words, namespace=home, env=env) as follower:
+                follower.until_round(1)
+                words = ["status", f"{host}:7000", "--json", "--tls", certs / "operator"]
+                status = json.loads(launched.atoll(*words, namespace=hub).stdout)
+                allow(tmp_path, 10)
+                assert follower.process.wait(launched.DEADLINE_S) == 0, follower.log()
+    assert bool((status.get("host_relay") or {}).get("bytes")) == is_relayed
+    assert_has(follower.to, truth(tmp_path, 10))
+
+
+@pytest.mark.full
+def test_on_a_slow_link_no_version_after_the_first_exceeds_the_averaged_updates(tmp_path):
+    job, address = start(tmp_path, "--islands=2", "--min-islands=2", "--max-rate=20mbit", allowed=3)
+    model, versions = followed_job.build(), []
+    with job:
+        job.until_round(3)
+        for version in atoll.follow(model, address, every=0):
+            assert_has(model.state_dict(), truth(tmp_path, version.round))
+            versions.append(version)
+            allow(tmp_path, version.round + 1)
+    assert [one.way for one in versions] == ["state", *["steps"] * 7]
+    numel = sum(one.numel() for one in model.parameters())
+    assert max(8 * one.nbytes / numel for one in versions[1:]) < 5  # int4, and the buffers
 
 
 @pytest.mark.full
