@@ -27,6 +27,7 @@ import safetensors
 import safetensors.torch
 import torch
 
+from atoll.checkpoint.local import sync_folder
 from atoll.checkpoint.tensor_files import chunks_of
 from atoll.errors import MisuseError
 from atoll.export.base import WEIGHTS
@@ -141,7 +142,7 @@ class Folder:
             else:
                 draft.rename(self._own / "ready")
                 self._move_in()
-            _sync(self.path)
+            sync_folder(self.path)
         finally:
             self._tidy()
         return warnings
@@ -273,11 +274,3 @@ def _put(path: Path, chunks: Sequence[memoryview]) -> None:
         file.flush()
         os.fsync(file.fileno())
     partial.replace(path)
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -224,3 +224,14 @@ def test_islands_send_a_vllm_server_seeds_of_their_own():
 
     assert len(seeds_of("palm") | seeds_of("reef")) == 2 * 2 * 2 * 64
     assert seeds_of("palm") == seeds_of("palm")
+
+
+@pytest.mark.full
+def test_private_prompts_of_two_processes_are_used_once_through_a_kill(tmp_path):
+    """RLOO with `Auto`. A block is two groups, and lasts for four optimizer steps."""
+    trainer = {"kind": "RLOO", "per_device_train_batch_size": 2, "steps_per_generation": 2}
+    plan = {**KILL, "options": {"private": True}, "trainer": {**trainer, "num_iterations": 2}}
+    outcome = Outcome(tmp_path, "policy", flags="--nproc-per-node=2", rows=[24, 40], **plan)
+    assert outcome.step
+    assert len({one["peer"] for one in outcome.counted}) == 6
+    check_groups(outcome, 64)
