@@ -157,12 +157,9 @@ def measure_job(options: argparse.Namespace, folder: Path) -> None:
         wall, process, script = (
             [end[n][kind] - end[n - 1][kind] for end in ends for n in own] for kind in range(3)
         )
-        cells = (
-            statistics.median(wall),
-            statistics.mean(wall),
-            *map(statistics.median, (process, script)),
-        )
-        print(f"| {count} | " + " | ".join(f"{one:.3f} s" for one in cells) + " |")
+        median, *spent = (f"{statistics.median(one):.3f} s" for one in (wall, process, script))
+        mean = f"{statistics.mean(wall):.3f} ± {statistics.stdev(wall) / len(own) ** 0.5:.3f} s"
+        print(f"| {count} | " + " | ".join([median, mean, *spent]) + " |")
 
 
 def main() -> None:

@@ -26,7 +26,7 @@ from atoll.rounds.joining.routes import ROW_NUMEL, ListedStep, StepTable, mark_o
 from atoll.rounds.outer_state import digest_of
 from atoll.state.attachments import RESERVED_PLACES
 from atoll.state.manifest import bytes_of, digest
-from atoll.vectors.lossless import packed_rows
+from atoll.vectors.lossless import packed_rows, unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -122,6 +122,10 @@ class PastSteps:
         with self._lock:
             kept = {s.op_index: (s, self._data[at]) for at, (s, _) in self._steps.items()}
         return [kept[at] for at in indices] if all(at in kept for at in indices) else None
+
+    def decoded(self, piece: torch.Tensor, codec: str | None) -> torch.Tensor:
+        """Returns the fp32 numbers of a step's piece."""
+        return unpacked(piece, codec)
 
     @property
     def expects_return(self) -> bool:

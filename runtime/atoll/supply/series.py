@@ -31,7 +31,6 @@ from atoll.checkpoint.write import PARAMETERS
 from atoll.state.manifest import Manifest, bytes_of, describe, encode
 from atoll.supply import patches
 from atoll.supply.patches import Flat
-from atoll.vectors.lossless import unpacked
 
 if TYPE_CHECKING:
     from atoll.checkpoint.write import Snapshot
@@ -149,12 +148,12 @@ class Series:
         """Returns whether a row of the last averaged update is smaller than a patch that adds it to
         the largest parameter."""
         means = self._traits.means
-        if not (kept := means and means.of_ops(range(self._op_index - 1, self._op_index))):
+        if not (means and (kept := means.of_ops(range(self._op_index - 1, self._op_index)))):
             return False
         table, pieces = _opened(*kept[0])
         name, own = max(self._flat.tensors.items(), key=lambda item: item[1].numel())
         piece = pieces[(len(pieces) - 1) // 2]
-        update = unpacked(piece, table["codec"])
+        update = means.decoded(piece, table["codec"])
         count = min(len(update), own.numel())
         before = snapshot.groups[PARAMETERS][name].reshape(-1)[:count].cpu()
         old, new = (

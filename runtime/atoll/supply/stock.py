@@ -30,6 +30,7 @@ class Means(Protocol):
     is_followed: bool
 
     def of_ops(self, indices: range) -> list[tuple[Any, torch.Tensor]] | None: ...
+    def decoded(self, piece: torch.Tensor, codec: str | None) -> torch.Tensor: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
