@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sysconfig
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +18,7 @@ def prepare(scale: Scale, folder: Path) -> Path:
     path = folder / f"kinds-{scale.vocabulary}-{scale.length}-{scale.text_mb}.npy"
     if path.exists():
         return path
-    installed, size = [Path(sysconfig.get_path("purelib"))], scale.text_mb * 10**6 // len(KINDS)
+    installed, size = [Path(np.__file__).parents[1]], scale.text_mb * 10**6 // len(KINDS)
     texts = [text.read(installed, size, endings) for endings in KINDS]
     merges = tokens.learn_merges(b"".join(texts), scale.vocabulary)
     parts, width = [tokens.encode(one, merges) for one in texts], scale.length + 1
