@@ -11,7 +11,7 @@ import atoll
 from atoll.errors import MismatchError
 from launched import until
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.in_memory
 
 SAMPLES = 1200
 

@@ -25,7 +25,7 @@ def size_of(island: Island) -> int:
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.processes
+@pytest.mark.in_memory
 @pytest.mark.parametrize(
     "options",
     [full({}), {"codec": "int8", "allocation": 3}, {"codec": "int8", "error_feedback": "ef21"}],
@@ -51,7 +51,7 @@ def test_all_members_use_the_same_size_through_churn(options, tmp_path):
     assert audit(read(tmp_path), samples=3000, passes=0).problems == ()
 
 
-@pytest.mark.processes
+@pytest.mark.in_memory
 def test_the_size_matches_the_formula(monkeypatch):
     """Compares one round of two islands with the variance of their Deltas, computed directly."""
     deltas: list[torch.Tensor] = []

@@ -11,7 +11,7 @@ from churn import Job, Model, method, run_job
 import atoll
 from atoll.errors import MisuseError, NotFinite
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.in_memory
 
 GROWING = atoll.AdaptiveBatchSize(cap=64)
 

@@ -15,7 +15,7 @@ from atoll.methods import gossip
 from atoll.methods.error_feedback import Residual
 from atoll.rounds import schedule
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.in_memory
 
 ISLANDS = 3
 STEPS = 5
