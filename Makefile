@@ -332,6 +332,11 @@ test-python: test-tools  ## Python tests without the mark full
 .PHONY: test-full
 test-full: test-tools  ## the costly tests and cases that test-python leaves out (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m full $(SIDE_BY_SIDE) $(PYTEST_ARGS)
+	@$(if $(PYTEST_ARGS),,$(MAKE) -s test-arm)
+
+.PHONY: test-arm
+test-arm:  ## the native tests of codecs, kernels and wire, built for ARM and run under qemu
+	@tests/native/on_arm.sh
 
 # It fails if no test is left, or if there was no earlier run.
 test-rest: $(package_stamp)  ## Python tests that the last run has not seen pass, one after another
