@@ -96,20 +96,21 @@ def kill(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> in
 def restart(words: tuple[str, ...], why: str, anyway: bool, tls: Path | None) -> int:
     """Kill ISLAND's process, which may hang, and have its launcher restart it.
 
-    This also revives an island that was drained, killed or given up, while its launcher runs.
+    This also revives an island that was given up, while its launcher runs, and readmits one that
+    was drained or killed.
     """
     from atoll_launcher.operating import orders
     from atoll_launcher.watch import running_jobs
 
     island, given_address = running_jobs.island_and_address(words)
     address, credentials = locate_job(given_address, tls)
-    with_consent(
+    reply = with_consent(
         lambda consent: orders.kill(
             address, island, why, credentials, restart=True, anyway=consent
         ),
         anyway,
     )
-    print(f"{island} starts again; the others go on meanwhile")
+    print(reply or f"{island} starts again; the others go on meanwhile")
     return exit_codes.OK
 
 

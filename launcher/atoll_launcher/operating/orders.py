@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
 import grpc
@@ -60,6 +60,17 @@ def kill(
         return str((await stub.Kill(request, timeout=CALL_TIMEOUT_S)).message)
 
     return asyncio.run(_call_leader(address, identity, call))
+
+
+async def remove_again(address: str, islands: Iterable[str], identity: Identity | None) -> None:
+    """Keeps out the islands that were removed in an earlier run. Raises LauncherError."""
+
+    async def call(stub: Any) -> None:
+        for island in islands:
+            request = pb.KillRequest(island=island, message="it was removed", is_earlier=True)
+            await stub.Kill(request, timeout=CALL_TIMEOUT_S)
+
+    await _call_leader(address, identity, call)
 
 
 def stop(address: str, why: str, identity: Identity | None) -> None:

@@ -26,11 +26,13 @@ class Unfinished:
     Attributes:
         folder: Where each host saves, within its directory.
         store: The coordinator's store, if the run was interrupted and did not end.
+        removed: The islands that an operator has drained or killed.
         note: What to tell the user at the start.
     """
 
     folder: str = ""
     store: str = ""
+    removed: tuple[str, ...] = ()
     note: str = ""
 
 
@@ -42,10 +44,12 @@ def job_folder(request: UpRequest) -> Path:
 
 def find(request: UpRequest, *, is_new: bool) -> Unfinished:
     """Returns the last run in this folder, if it had the same script and arguments."""
+    removed: tuple[str, ...] = ()
     try:
         value = json.loads(_path(request).read_text())
         folder, is_same = str(value["folder"]), value["command"] == _command(request)
         store = str(value["store"]) if value["coordinator"] == _coordinator(request) else ""
+        removed = tuple(map(str, value.get("removed", ())))
     except FileNotFoundError:
         folder, is_same, store = _of_earlier_release(request), True, ""
     except (OSError, ValueError, KeyError, TypeError):
@@ -58,7 +62,7 @@ def find(request: UpRequest, *, is_new: bool) -> Unfinished:
     if request.coordinator.is_local and not os.path.isfile(store):
         store = ""
     note = "continuing the unfinished run; to begin anew, add --new"
-    return Unfinished(folder=folder, store=store, note=note)
+    return Unfinished(folder=folder, store=store, removed=removed, note=note)
 
 
 def save(request: UpRequest, run: Unfinished) -> None:

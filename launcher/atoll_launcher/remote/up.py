@@ -40,6 +40,7 @@ from atoll_launcher.islands.restarts import DRAINED
 from atoll_launcher.islands.stopping import STOP_SIGNALS
 from atoll_launcher.islands.supervisor import COMPLETED_ELSEWHERE, IslandState, Supervisor
 from atoll_launcher.islands.supervisor_driver import SupervisorDriver
+from atoll_launcher.operating.orders import remove_again
 from atoll_launcher.outlets.outlets import open_outlets
 from atoll_launcher.remote import unfinished, up_commands
 from atoll_launcher.remote.prepare import (
@@ -49,6 +50,7 @@ from atoll_launcher.remote.prepare import (
     load_or_create_authority,
     send_authority,
 )
+from atoll_launcher.remote.removed_hosts import RemovedHosts
 from atoll_launcher.remote.request import UpRequest, assignments
 from atoll_launcher.remote.service import Service
 from atoll_launcher.remote.ssh_process import SshProcess
@@ -84,6 +86,7 @@ REVOKED_MARKER = "was revoked"
 """A launcher's last message contains this if its certificate was revoked."""
 OPERATOR_DEPARTURES = {"drained": DRAINED, **REMOVAL_REASONS}
 """Explanations of the departures that an operator asks for, by reason."""
+STAYS_OUT = "an operator has removed it; to readmit it: atoll restart {}"
 SHUTDOWN_LINE = "SIGTERM: the islands leave"
 LIFECYCLE_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})
 """The words that follow an island's name in a launcher's lines about its process."""
@@ -298,11 +301,9 @@ class Up:
             hosts=False,
             kill_after_s=KILL_AFTER_S,
         )
-        self._host_of = {
-            island: name
-            for name, host in request.hosts.items()
-            for island in islands_of(name, host)
-        }
+        self._islands_of = {name: islands_of(name, host) for name, host in request.hosts.items()}
+        self._host_of = {one: name for name, own in self._islands_of.items() for one in own}
+        self._out = RemovedHosts(self._islands_of, plan.earlier.removed)
         self._processes: dict[str, SshProcess] = {}
         # For each host, the islands that an operator has removed, and how.
         self._removed: dict[str, dict[str, str]] = {name: {} for name in request.hosts}
@@ -342,7 +343,7 @@ class Up:
         for note in filter(None, first):
             self._note(note)
         observer = Observer(
-            self._address, self._on_job_event, lambda status: None, identity=self._operator
+            self._address, self._on_job_event, self._on_status, identity=self._operator
         )
         self._is_answered = lambda: observer.is_answered
         observing: asyncio.Future[None] | None = None
@@ -353,6 +354,7 @@ class Up:
                 status = await self._wait_for_coordinator()
                 if status is not None and not self._outcome.done():
                     self._choose_folder(is_stored=status.epoch > 0)
+                    await self._keep_out()
                     observing = asyncio.ensure_future(observer.run())
                     self._feed(sv.Begin())
                 outcome = await self._outcome
@@ -385,15 +387,25 @@ class Up:
         is_interrupted = self._sigterm_s is not None or is_shutdown(self._stop_message)
         if is_finished or not (is_interrupted or outcome.code == exit_codes.CANNOT_JOIN):
             end_files.write(self._plan.end_file, outcome.message)
-            kept = Unfinished(folder="" if is_finished else self._left.folder)
-            unfinished.save(self._request, kept)
+            self._save_run(folder="" if is_finished else self._left.folder, store="")
+
+    def _save_run(self, *, folder: str, store: str) -> None:
+        removed = tuple(sorted(self._out.islands))
+        unfinished.save(self._request, Unfinished(folder=folder, store=store, removed=removed))
+
+    async def _keep_out(self) -> None:
+        """Repeats the removals of the run that this one continues, whose store may be gone."""
+        if self._out.islands:
+            await remove_again(self._address, sorted(self._out.islands), self._operator)
+        for name in filter(self._out.has, self._request.hosts):
+            self._feed(sv.Removed(island=name, why=STAYS_OUT.format(self._islands_of[name][0])))
 
     def _choose_folder(self, *, is_stored: bool) -> None:
         """Gives a job that `is_stored` in the coordinator's store its folder of checkpoints back,
         and records how to resume if this process dies."""
         if record := store_record(self._request, self._trust.folder):
             self._left.follow_store(record, continues=is_stored and self._plan.resume is None)
-        unfinished.save(self._request, Unfinished(folder=self._left.folder, store=self._store))
+        self._save_run(folder=self._left.folder, store=self._store)
         is_local = not all(
             assignments(host.env).get("ATOLL_CHECKPOINT_URL")
             for host in self._request.hosts.values()
@@ -520,7 +532,9 @@ class Up:
                 for island, how in self._removed[name].items()
                 if how != DRAINED or island in self._drained
             }
-        left = removal_reason(self._removed[name], islands_of(name, host))
+        left = removal_reason(self._removed[name], self._islands_of[name])
+        if not left and self._out.has(name):
+            left = STAYS_OUT.format(self._islands_of[name][0])
         if code == exit_codes.TERMINATED and self._sigterm_s is not None:
             self._late_hosts.append(name)
         if COMPLETED_ELSEWHERE in process.last_message:  # Its islands are lost, and did not fail.
@@ -537,6 +551,15 @@ class Up:
             self._feed(sv.Missing(island=name))
             exited = replace(exited, code=SSH_FAILED, is_final=False, was_cut_off=True)
         self._feed(exited)
+
+    def _on_status(self, status: pb.StatusReply) -> None:
+        hosts, before = self._supervisor.islands, self._out.islands
+        ended = [name for name in hosts if hosts[name].state is IslandState.LEFT]
+        for name in self._out.update(status.removed, ended):
+            self._removed[name].clear()
+            self._feed(sv.RestartRequested(island=name))
+        if self._out.islands != before:
+            self._save_run(folder=self._left.folder, store=self._store)
 
     def _on_job_event(self, event: Event) -> None:
         host = self._host_of.get(event.island)

@@ -37,6 +37,7 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
         uptime_s=uptime_s,
         min_islands=status.min_islands,
         seen_islands=list(status.islands),
+        removed=status.removed,
         shards=status.shards,
         relayed=[fields.pb_relayed(r) for r in status.relayed if (r.one, r.other) not in unlinked],
         departed=[

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from atoll.watching.health import Health
 
 _GONE = "{} had already left; the job no longer waits for it, and it is not restarted"
+_READMITTED = "{} may join again; `atoll up` starts it, or else start it on its machine"
 
 MAX_LAUNCHERS = 4096
 MAX_ISLANDS = 1024
@@ -130,10 +131,16 @@ class Operators:
     async def _kill(self, request: pb.KillRequest, context: Any) -> pb.KillReply:
         await self._trust.require(context, Role.OPERATOR, Role.COORDINATOR)
         term = await self._term_or_abort(context)
-        is_registered = request.island in term.machine.islands
+        name, is_registered = request.island, request.island in term.machine.islands
+        if request.is_earlier:
+            await term.handled(KillRequested(island=name, message=request.message, is_earlier=True))
+            return pb.KillReply()
         if request.restart:
-            if not (is_registered or self._launchers_of(request.island)):
-                await self._require_island(request.island, term, context)
+            if not (is_registered or self._launchers_of(name)):
+                if name in term.machine.removed:
+                    await term.handled(KillRequested(island=name, message="", restart=True))
+                    return pb.KillReply(message=_READMITTED.format(name))
+                await self._require_island(name, term, context)
         elif not is_registered and await self._dismiss(request.island, term):
             return pb.KillReply(message=_GONE.format(request.island))
         else:
@@ -191,7 +198,7 @@ class Operators:
     async def _dismiss(self, island: str, term: Term) -> bool:
         """Keeps a departed island from restarting or coming back. Returns whether it was known."""
         known = self._health.dismiss(island) or island in term.machine.seen_islands
-        await term.handled(KillRequested(island=island, message=REMOVED))
+        await term.handled(KillRequested(island=island, message=REMOVED.format(island)))
         for launcher in self._launchers_of(island):
             launcher.commands.put_nowait(pb.LauncherCommand(dismiss=island))
         return known

@@ -212,6 +212,11 @@ class CoordinatorMachine:
         return tuple(self._state.history.names)
 
     @property
+    def removed(self) -> frozenset[str]:
+        """Names of the islands that were drained or killed, and have not been readmitted."""
+        return frozenset(self._state.job.removed)
+
+    @property
     def wait(self) -> Wait | None:
         """Why the islands that are present may not begin, if they may not."""
         return self._state.job.wait
@@ -266,6 +271,7 @@ class CoordinatorMachine:
             islands=tuple(state.history.names),
             shards=state.shards,
             departed=dict(state.history.departure_log.known),
+            removed=tuple(sorted(state.job.removed)),
             relayed=state.relays.all,
             unreached=state.relays.unreached,
             unlinked=unlinked(state),

@@ -145,6 +145,8 @@ class KillRequested:
     message: str
     restart: bool = False
     """Whether the launcher should start the island again."""
+    is_earlier: bool = False
+    """Whether this repeats an order from an earlier run, so that the island may be unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,6 +243,8 @@ class Snapshot:
     orders: Orders = field(default_factory=Orders)
     regrouped: Regrouped | None = None
     barred: frozenset[str] = frozenset()  # islands that may not come back by themselves
+    removed: Mapping[str, bool] = field(default_factory=dict)
+    """Those of them that were drained or killed, and whether they were away then."""
     max_rates: Mapping[str, float] = field(default_factory=dict)
     """The operators' caps by site, as in `MaxRateOrdered`."""
     training: int = 1
@@ -417,6 +421,8 @@ class JobStatus:
     shards: int
     departed: Mapping[str, Departed]
     """Maps each island that this coordinator saw leave to its departure, most recent last."""
+    removed: tuple[str, ...] = ()
+    """The islands that were drained or killed, and have not been readmitted."""
     relayed: tuple[Relayed, ...] = ()
     unreached: frozenset[PeerId] = frozenset()
     """Peers that another peer has failed to dial."""

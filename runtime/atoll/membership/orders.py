@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from atoll.membership import newest_state
-from atoll.membership.absences import bar
+from atoll.membership.absences import readmit, remove
 from atoll.membership.events import DrainRequested, KillRequested
 from atoll.membership.messages import Departure, DrainNotice
 from atoll.membership.state import State
@@ -17,7 +17,7 @@ def drain(state: State, event: DrainRequested) -> None:
     island = state.islands.get(event.island)
     if island is None:
         return
-    bar(state, event.island)  # The notice may not reach it.
+    remove(state, event.island)  # The notice may not reach it.
     peers = list(island.peers.values())
     if not any(peer.draining for peer in peers):
         text = f"{event.island} is to leave: {event.message}"
@@ -80,14 +80,13 @@ def kill(state: State, event: KillRequested) -> None:
     """Expels an island immediately. The other members continue after an abort. An island that is
     away is expelled when it comes back."""
     island = state.islands.get(event.island)
-    if event.restart and event.island in state.job.barred:
-        state.job.barred.discard(event.island)
-        state.dirty = True
+    if event.restart:
+        readmit(state, event.island)
     is_awaited = state.job.wait is not None and event.island in state.job.wait.islands
     is_known = island is not None or event.island in state.history.names or is_awaited
-    if not event.restart and is_known:
+    if not event.restart and (is_known or event.is_earlier):
         newest_state.forget(state, event.island)
-        bar(state, event.island)
+        remove(state, event.island)
     if island is None:
         return
     reason = Departure.SILENT if event.restart else Departure.KILLED

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.membership import newest_state, trainings
-from atoll.membership.absences import REMOVED
+from atoll.membership import absences, newest_state, trainings
 from atoll.membership.max_rates import send_max_rate
 from atoll.membership.messages import (
     COMPLETE,
@@ -29,9 +28,9 @@ def register(state: State, stream: int, message: Register) -> None:
     """Handles the first message of a stream, from a new or a reconnecting peer."""
     known = state.peers.get(message.peer)
     reason = _check_job(state, message)
-    is_automatic = message.comes_back or message.installed_epoch or message.is_restart
-    if not (reason or known) and is_automatic and message.island in state.job.barred:
-        state.close(stream, Expelled(reason=Departure.KILLED, message=REMOVED))
+    if not (reason or known) and absences.refuses(state, message):
+        text = absences.REMOVED.format(message.island)
+        state.close(stream, Expelled(reason=Departure.KILLED, message=text))
         return
     is_orphan = message.installed_epoch > state.newest.view.epoch or message.comes_back
     if is_orphan and message.job == state.options.job and not state.newest.view.epoch:
@@ -118,7 +117,7 @@ def _add_peer(state: State, message: Register) -> Peer:
     state.next_order += 1
     state.dirty = True
     peer = Peer(info=info, stream=None, heard_s=state.now_s, comes_back=message.comes_back)
-    state.job.barred.discard(message.island)
+    absences.readmit(state, message.island)
     state.peers[message.peer] = peer
     state.shards = message.shards
     state.admit(peer)

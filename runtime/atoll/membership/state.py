@@ -93,7 +93,7 @@ class State:
         self.job.trained = snapshot.trained
         self.job.complete = snapshot.complete
         self.job.orders, self.job.regrouped = snapshot.orders, snapshot.regrouped
-        self.job.barred = set(snapshot.barred)
+        self.job.barred, self.job.removed = set(snapshot.barred), dict(snapshot.removed)
         self.job.max_rates = dict(snapshot.max_rates)
         self.job.training, self.job.last_rounds = snapshot.training, snapshot.last_rounds
         self.job.stored, self.job.ahead = dict(snapshot.stored), dict(snapshot.ahead)
@@ -109,6 +109,7 @@ class State:
             peer = Peer(info=info, stream=None, heard_s=0.0, lost_s=0.0, restored=True)
             self.peers[info.id] = peer
             self.admit(peer)
+        self.job.dismissed = set(snapshot.barred)
         for end in snapshot.ends:
             self.islands[end.shard.island].end = end
             self.shortlists.departing.add(end.shard.island)
@@ -139,6 +140,7 @@ class State:
             orders=self.job.orders,
             regrouped=self.job.regrouped,
             barred=frozenset(self.job.barred),
+            removed=dict(self.job.removed),
             max_rates=dict(self.job.max_rates),
             training=self.job.training,
             last_rounds=self.job.last_rounds,

@@ -182,6 +182,8 @@ class JobPhase:
     """Islands that an operator has removed permanently."""
     barred: set[str] = field(default_factory=set)
     """Those of them whose processes may still be trying to come back. Owner: `absences`."""
+    removed: dict[str, bool] = field(default_factory=dict)
+    """As in `Snapshot`. Owner: `absences`."""
     absent: dict[str, int] = field(default_factory=dict)
     """The last round of each island that has left with the present state, and may have kept it."""
     stored: dict[str, int] = field(default_factory=dict)

@@ -49,6 +49,7 @@ def _begin(state: State, training: int) -> None:
         dormant=True,
         dismissed=before.dismissed,
         barred=before.barred,
+        removed=before.removed,
         max_rates=before.max_rates,
         regrouped=Regrouped(islands=tuple(finishers), round=1) if finishers else None,
     )

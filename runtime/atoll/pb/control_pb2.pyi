@@ -707,7 +707,7 @@ class Verdict(_message.Message):
     def __init__(self, level: _Optional[str] = ..., headline: _Optional[str] = ..., advice: _Optional[str] = ..., stands_still: bool = ..., stage: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., until_s: _Optional[float] = ..., rounds_due: _Optional[int] = ..., wanted: _Optional[int] = ..., present: _Optional[int] = ..., progress: _Optional[str] = ..., hanging: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("unix_s", "job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised", "host_relay", "run", "last_event", "followers")
+    __slots__ = ("unix_s", "job", "epoch", "members", "peers", "round", "loss", "parity_failures", "uptime_s", "min_islands", "standby", "leader", "leader_changes", "store", "seen_islands", "shards", "relayed", "departed", "verdict", "supervised", "host_relay", "run", "last_event", "followers", "removed")
     UNIX_S_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -732,6 +732,7 @@ class StatusReply(_message.Message):
     RUN_FIELD_NUMBER: _ClassVar[int]
     LAST_EVENT_FIELD_NUMBER: _ClassVar[int]
     FOLLOWERS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
     unix_s: float
     job: str
     epoch: int
@@ -756,7 +757,8 @@ class StatusReply(_message.Message):
     run: str
     last_event: int
     followers: _containers.RepeatedCompositeFieldContainer[Follower]
-    def __init__(self, unix_s: _Optional[float] = ..., job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., host_relay: _Optional[_Union[HostRelay, _Mapping]] = ..., run: _Optional[str] = ..., last_event: _Optional[int] = ..., followers: _Optional[_Iterable[_Union[Follower, _Mapping]]] = ...) -> None: ...
+    removed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, unix_s: _Optional[float] = ..., job: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[bytes]] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., round: _Optional[int] = ..., loss: _Optional[float] = ..., parity_failures: _Optional[int] = ..., uptime_s: _Optional[float] = ..., min_islands: _Optional[int] = ..., standby: bool = ..., leader: _Optional[str] = ..., leader_changes: _Optional[int] = ..., store: _Optional[str] = ..., seen_islands: _Optional[_Iterable[str]] = ..., shards: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., departed: _Optional[_Iterable[_Union[Departed, _Mapping]]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., supervised: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., host_relay: _Optional[_Union[HostRelay, _Mapping]] = ..., run: _Optional[str] = ..., last_event: _Optional[int] = ..., followers: _Optional[_Iterable[_Union[Follower, _Mapping]]] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Departed(_message.Message):
     __slots__ = ("island", "reason", "message", "ago_s")
@@ -858,16 +860,18 @@ class DrainReply(_message.Message):
     def __init__(self, message: _Optional[str] = ...) -> None: ...
 
 class KillRequest(_message.Message):
-    __slots__ = ("island", "message", "restart", "anyway")
+    __slots__ = ("island", "message", "restart", "anyway", "is_earlier")
     ISLAND_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
     ANYWAY_FIELD_NUMBER: _ClassVar[int]
+    IS_EARLIER_FIELD_NUMBER: _ClassVar[int]
     island: str
     message: str
     restart: bool
     anyway: bool
-    def __init__(self, island: _Optional[str] = ..., message: _Optional[str] = ..., restart: bool = ..., anyway: bool = ...) -> None: ...
+    is_earlier: bool
+    def __init__(self, island: _Optional[str] = ..., message: _Optional[str] = ..., restart: bool = ..., anyway: bool = ..., is_earlier: bool = ...) -> None: ...
 
 class KillReply(_message.Message):
     __slots__ = ("message",)

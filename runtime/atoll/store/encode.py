@@ -47,6 +47,7 @@ def to_json(snapshot: Snapshot) -> str:
             "orders": snapshot.orders.to_json(),
             "revoked": dict(snapshot.revoked),
             "barred": sorted(snapshot.barred),
+            "removed": dict(snapshot.removed),
             "relayed": [[r.one.hex(), r.other.hex(), r.relay.hex()] for r in snapshot.relayed],
         }
     )
@@ -113,6 +114,7 @@ def _decode_snapshot(data: Mapping[str, Any]) -> Snapshot:
         },
         revoked={str(name): float(at_s) for name, at_s in data.get("revoked", {}).items()},
         barred=frozenset(map(str, data.get("barred", ()))),
+        removed={str(name): bool(was_away) for name, was_away in data.get("removed", {}).items()},
         regrouped=_decode_regrouped(*data["regrouped"]) if data.get("regrouped") else None,
         max_rates={str(site): float(rate) for site, rate in data.get("max_rates", {}).items()},
         orders=Orders.from_json(data.get("orders", "[]")),

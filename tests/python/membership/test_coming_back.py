@@ -76,13 +76,34 @@ def test_a_drain_holds_although_its_notice_was_lost():
 
 
 def test_a_killed_island_that_is_started_anew_may_come_back_again():
-    bench = without_b()
+    bench = Bench().form("ab")
     bench.drive(KillRequested(island="b", message="on request"))
     bench.register("c", island="b")
     bench.disconnect("c")
     bench.wait(11.0, beating="a")
     come_back(bench, "b")
     assert bench.received("B", Welcome)
+
+
+@pytest.mark.parametrize("down_s", [4.0, 11.0])
+def test_a_site_that_was_down_at_its_kill_stays_out_at_every_boot(down_s):
+    bench = Bench().form("ab")
+    bench.wait(down_s, beating="a")
+    bench.drive(KillRequested(island="b", message="on request"))
+    bench = Bench(bench.saved)
+    for boot in "cd":
+        bench.register(boot, island="b")
+        assert "atoll restart b" in bench.expelled(boot).message
+    bench.drive(KillRequested(island="b", message="", restart=True))
+    bench = Bench(bench.saved)
+    bench.register("e", island="b")
+    assert bench.received("e", Welcome)
+
+
+def test_a_restarted_coordinator_does_not_wait_for_a_killed_island():
+    bench = Bench(min_islands=2).form("ab")
+    bench.drive(KillRequested(island="b", message="on request"))
+    assert Bench(bench.saved, min_islands=2).machine.status(0.0).min_islands == 1
 
 
 @pytest.mark.parametrize("end", ["it is back", "it is killed", "patience ends"])

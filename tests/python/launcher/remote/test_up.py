@@ -20,6 +20,7 @@ from atoll.trust.authority_record import AuthorityRecord
 from atoll.trust.signing import CLOCK_SKEW
 from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
+from atoll_launcher.remote.removed_hosts import RemovedHosts
 from atoll_launcher.remote.request import assignments, read, with_checkpoint_settings
 from atoll_launcher.remote.up import ports_to_open, removal_reason
 from atoll_launcher.trust.certs import issue_island, make_authority
@@ -421,6 +422,45 @@ def test_hosts_that_are_not_ready_are_all_named(launch, sshd, tmp_path):
     assert "atoll: 127.0.0.1 cannot be reached by ssh" in err
     assert f"ssh -p {port} 127.0.0.1 true" in err
     assert "reef:" not in err
+
+
+def test_a_host_is_readmitted_once_and_only_if_it_has_ended_for_its_removal():
+    hosts = {"palm": ("palm-0", "palm-1"), "reef": ("reef",)}
+    out = RemovedHosts(hosts, ["palm-0", "palm-1"])
+    assert (out.has("palm"), out.has("reef")) == (True, False)
+    assert out.update(["palm-0", "palm-1"], ended=["palm", "reef"]) == []
+    assert out.update(["palm-1"], ended=["palm", "reef"]) == ["palm"]
+    assert out.update(["palm-1"], ended=["palm", "reef"]) == []
+    assert not RemovedHosts(hosts, ["palm-0", "palm-1", "reef"]).islands
+
+
+@pytest.mark.processes
+@pytest.mark.full
+def test_a_killed_host_stays_out_of_the_continued_run_until_it_is_restarted(launch, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import time, atoll\nwith atoll.join() as session:\n    while True:\n"
+        "        session.barrier()\n        time.sleep(0.1)\n"
+    )
+    job = f'[job]\nname = "lagoon"\nscript = "{script}"\n[coordinator]\nport = {free_port()}\n'
+    path = write_job(tmp_path, f"{job}[hosts.palm]\n[hosts.reef]\n")
+
+    def order(*words):
+        done = atoll(*words, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+
+    first = launch("up", str(path))
+    first.wait_for("joined", island="palm")
+    order("kill", "palm")
+    first.wait_for("gave_up", island="palm")
+    order("stop")
+    first.end()
+    second = launch("up", str(path))
+    second.wait_for("joined", island="reef")
+    assert "atoll restart palm" in second.ever("gave_up", island="palm")["reason"]
+    assert [event["island"] for event in second.events if event["kind"] == "started"] == ["reef"]
+    order("restart", "palm")
+    second.wait_for("joined", island="palm")
 
 
 @pytest.mark.full
