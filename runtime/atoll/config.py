@@ -585,7 +585,7 @@ class SessionSettings:
     checkpoint_interval_s: float = setting(
         600.0,
         "Write one checkpoint in this time, and at least one in three times as long; 0: count only "
-        "rounds; not set: 0 if checkpoint_every is set.",
+        "rounds; not set: 0 if checkpoint_every is set, and less for a small state on a disk.",
         follows=("checkpoint_every", lambda every: 0.0),
         minimum=0,
     )

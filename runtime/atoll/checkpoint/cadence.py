@@ -12,6 +12,18 @@ from atoll.checkpoint import parts, rules
 
 OVERDUE_SLOTS = 3
 """After this many slots without a checkpoint, any round is due."""
+USUAL_S = 600.0
+_BYTES_PER_S, _MOST_HALVINGS = 1e6, 5
+
+
+def interval_for(island_bytes: int) -> float:
+    """Returns the default interval on a local disk, given the size of the shared state.
+
+    A power cut loses half an interval, so a state that costs next to nothing is written more often.
+    Each interval divides the longer ones, so processes whose estimates differ still share slots.
+    """
+    intervals_s = (USUAL_S / 2**n for n in range(_MOST_HALVINGS + 1))
+    return min((s for s in intervals_s if 0 < island_bytes <= s * _BYTES_PER_S), default=USUAL_S)
 
 
 class Cadence:

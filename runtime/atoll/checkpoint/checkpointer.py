@@ -117,6 +117,10 @@ class Checkpointer:
         self._last_started: int | None = None  # the round of the last write
         self._skipped = 0  # checkpoints skipped during the current write
 
+    def set_interval(self, interval_s: float) -> None:
+        """Call it before the first round."""
+        self._cadence = Cadence(self._every, interval_s)
+
     def is_due(self, round_: int) -> bool:
         """Returns whether this round is a multiple of `every`."""
         return rules.is_due(round_, self._every)

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from atoll.checkpoint import catalog, history, marks, parts, rollbacks, room
+from atoll.checkpoint import cadence, catalog, history, marks, parts, rollbacks, room
 from atoll.checkpoint.checkpointer import Checkpointer, ReportEvent, error_text
 from atoll.checkpoint.folders import own_name_of
 from atoll.checkpoint.last_round import Committed, LastRound, Place
@@ -251,10 +251,12 @@ class Site:
 
     def fit_to_disk(self, shared_bytes: int, own_bytes: int) -> None:
         """Reports a local disk that is too small for parts of these sizes. The run's own folder
-        then keeps less."""
+        then keeps less. Small parts are written more often, unless the user has set an interval."""
         store, checkpointer = self.places[0].shared, self.places[0].checkpointer
         if not store.root.reads_are_cheap:
             return
+        if self._settings.checkpoint_interval_s == cadence.USUAL_S:
+            checkpointer.set_interval(cadence.interval_for(shared_bytes * store.count))
         try:
             room_bytes = room.room_at(Path(store.root.url))
         except OSError:

@@ -451,6 +451,7 @@ class ControlClient:
             cap_bytes_per_s=machine.cap,
             history=self._history,
             clock_s=self._stream.clock_s,
+            views=machine.views,
         )
 
     def _remember_view(self, view: View) -> None:

@@ -56,6 +56,7 @@ LOG_TIMEOUT_S = 10.0
 class _Launcher:
     islands: frozenset[str]
     stored: int = 0
+    is_local: bool = False
     troubles: tuple[str, ...] = ()
     """Problems that the launcher has reported with its machine."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -160,6 +161,7 @@ class Operators:
                 island=request.island,
                 message=request.message or f"an operator {action}",
                 restart=request.restart,
+                is_heard=self._is_local(name),
             )
         )
         return pb.KillReply()
@@ -188,6 +190,9 @@ class Operators:
     def _launchers_of(self, island: str) -> list[_Launcher]:
         return [launcher for launcher in self._launchers if island in launcher.islands]
 
+    def _is_local(self, island: str) -> bool:
+        return any(launcher.is_local for launcher in self._launchers_of(island))
+
     async def _require_island(self, island: str, term: Term, context: Any) -> None:
         """Aborts the call if the island is not registered."""
         if island not in term.machine.islands:
@@ -198,7 +203,8 @@ class Operators:
     async def _dismiss(self, island: str, term: Term) -> bool:
         """Keeps a departed island from restarting or coming back. Returns whether it was known."""
         known = self._health.dismiss(island) or island in term.machine.seen_islands
-        await term.handled(KillRequested(island=island, message=REMOVED.format(island)))
+        why, is_heard = REMOVED.format(island), self._is_local(island)
+        await term.handled(KillRequested(island=island, message=why, is_heard=is_heard))
         for launcher in self._launchers_of(island):
             launcher.commands.put_nowait(pb.LauncherCommand(dismiss=island))
         return known
@@ -245,6 +251,7 @@ class Operators:
     async def _read_launcher(self, launcher: _Launcher, term: Term, context: Any) -> None:
         is_on_machine = is_own_address(self._trust.caller_host(context))
         is_local = self._options.is_local(launcher.islands, is_on_machine=is_on_machine)
+        launcher.is_local = is_local
         first = LauncherHeard(is_local=is_local, islands=launcher.islands, stored=launcher.stored)
         term.post(first)
         while isinstance(message := await context.read(), pb.LauncherMessage):

@@ -44,6 +44,7 @@ class Restart:
     restored: int
     epoch: int
     skipped: tuple[int, float] | None = None
+    views: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,8 +60,9 @@ class Audit:
 
 def line_of(entry: Entry | Restart) -> str:
     """Encodes a record as one line of JSON, without the newline."""
+    views = {"views": entry.views} if entry.views else {}
     if isinstance(entry, Restart):
-        restart = {"time": entry.time_s, "restored": entry.restored, "epoch": entry.epoch}
+        restart = {"time": entry.time_s, "restored": entry.restored, "epoch": entry.epoch, **views}
         return json.dumps({**restart, "skipped": entry.skipped} if entry.skipped else restart)
     value: dict[str, Any] = {
         "time": entry.time_s,
@@ -69,6 +71,7 @@ def line_of(entry: Entry | Restart) -> str:
         "data_epoch": entry.data_epoch,
         "digest": entry.digest,
         "used": {peer: [list(span) for span in spans] for peer, spans in entry.used.items()},
+        **views,
     }
     if entry.extent is not None:
         value["extent"] = {key: one for key, one in asdict(entry.extent).items() if one}
@@ -98,6 +101,7 @@ def _entry_of(value: Any) -> Entry:
         },
         extent=_parse_extent(**value["extent"]) if "extent" in value else None,
         shard=int(value.get("shard", 0)),
+        views=str(value.get("views", "")),
         read={
             peer: tuple(tuple(map(piece_from_json, pieces)) for pieces in sources)
             for peer, sources in value.get("read", {}).items()
@@ -144,6 +148,7 @@ def _restart_of(value: Any) -> Restart | None:
         restored=int(value["restored"]),
         epoch=int(value["epoch"]),
         skipped=(int(round_), float(created_s)) if round_ else None,
+        views=str(value.get("views", "")),
     )
 
 
@@ -201,18 +206,25 @@ def drop_void_entries(entries: Iterable[Entry], restarts: Sequence[Restart]) -> 
 class Restarts:
     """Decides which entries a job's restarts have made void.
 
-    This compares timestamps, so the coordinator's clock must not be set back during the job.
+    Within a series of views their epochs give the order, since an island that is cut off may commit
+    rounds after the job has restarted without it. Otherwise this compares timestamps.
     """
 
     def __init__(self, restarts: Iterable[Restart]) -> None:
-        self._restarts = sorted(restarts, key=lambda restart: restart.time_s)
-        self._times_s = [restart.time_s for restart in self._restarts]
+        by_time = sorted(restarts, key=lambda restart: restart.time_s)
+        began_s = {one.views: one.time_s for one in reversed(by_time) if one.views}
+        self._restarts = sorted(by_time, key=lambda r: (began_s.get(r.views, r.time_s), r.epoch))
+        self._times_s = [*itertools.accumulate((one.time_s for one in self._restarts), max)]
+        self._series: dict[str, list[tuple[int, int]]] = {}  # epochs, and places in `_restarts`
+        for at, one in enumerate(self._restarts):
+            if one.views:
+                self._series.setdefault(one.views, []).append((one.epoch, at))
         backwards = (restart.restored for restart in reversed(self._restarts))
         self._lowest_from = [*itertools.accumulate(backwards, min)][::-1]
 
     def apply(self, entry: Entry) -> Entry | None:
         """Returns the entry, marked if its samples were skipped, or None if it is void."""
-        later = bisect.bisect_right(self._times_s, entry.time_s)
+        later = self._first_after(entry)
         if later == len(self._restarts) or entry.round <= self._lowest_from[later]:
             return entry
         counts_in = entry.round  # the first round whose data position includes its samples
@@ -224,6 +236,12 @@ class Restarts:
                 entry = replace(entry, skipped_s=entry.skipped_s or restart.time_s)
                 counts_in = restart.restored + 1
         return entry
+
+    def _first_after(self, entry: Entry) -> int:
+        if not (entry.epoch and (series := self._series.get(entry.views))):
+            return bisect.bisect_right(self._times_s, entry.time_s)
+        at = bisect.bisect_right(series, entry.epoch, key=lambda pair: pair[0])
+        return series[at][1] if at < len(series) else series[-1][1] + 1
 
 
 def audit(

@@ -29,6 +29,9 @@ class Entry:
     skipped_s: float = 0.0
     """The time of the restart that undid this round and skipped its samples, or 0."""
     extent: Extent | None = None
+    views: str = ""
+    """Names the series of views that `epoch` counts in. A coordinator without a store begins a
+    new one. Empty in the journals of 0.3 and before."""
 
     @property
     def spans(self) -> list[Span]:

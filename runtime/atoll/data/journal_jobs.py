@@ -56,7 +56,7 @@ def jobs_in(folders: Sequence[Path]) -> list[list[Path]]:
         starts.append(stay)
     jobs: list[_Stay] = []
     for start in sorted(starts, key=lambda start: start.first.time_s):
-        if not jobs or (isinstance(start.first, Entry) and start.first.round <= 1):
+        if not jobs or _resumed_from(start) <= 0:
             jobs.append(start)
         else:
             jobs[max(range(len(jobs)), key=lambda at: _likelihood(jobs[at], start))] |= start
@@ -68,10 +68,13 @@ def jobs_in(folders: Sequence[Path]) -> list[list[Path]]:
 def _likelihood(job: _Stay, start: _Stay) -> tuple[bool, bool, bool, float]:
     """Ranks the jobs that `start` may continue. A job that was stopped resumes from its last round,
     and one that died from an earlier round."""
-    first, last = start.first, job.last
-    resumed = first.restored if isinstance(first, Restart) else first.round - 1
+    resumed, last = _resumed_from(start), job.last
     reached = last.restored if isinstance(last, Restart) else last.round
     return reached >= resumed, reached == resumed, _size(last) == _size(start.last), last.time_s
+
+
+def _resumed_from(start: _Stay) -> int:
+    return start.first.restored if isinstance(start.first, Restart) else start.first.round - 1
 
 
 def _size(record: Entry | Restart) -> tuple[int, ...]:

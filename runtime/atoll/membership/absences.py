@@ -25,12 +25,13 @@ def bar(state: State, island: str) -> None:
     state.dirty = True
 
 
-def remove(state: State, island: str) -> None:
-    """Bars an island that is drained or killed."""
+def remove(state: State, island: str, *, is_heard: bool = False) -> None:
+    """Bars an island that is drained or killed. See `KillRequested` for `is_heard`."""
     bar(state, island)
     peers = state.islands[island].peers.values() if island in state.islands else ()
     since_s = state.now_s - _AWAY_HEARTBEATS * state.options.heartbeat_s
-    state.job.removed[island] = not any(p.stream is not None and p.heard_s > since_s for p in peers)
+    is_heard |= any(peer.stream is not None and peer.heard_s > since_s for peer in peers)
+    state.job.removed[island] = not is_heard
 
 
 def readmit(state: State, island: str) -> None:

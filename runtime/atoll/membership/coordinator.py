@@ -459,6 +459,8 @@ class CoordinatorMachine:
         if state.shards > 1:
             state.shortlists.watched.add(island.name)
         on_leave(state, peer)
+        if reason is Departure.FINISHED and peer.id in state.views.holders:
+            newest_state.stop_late_joiners(state)
         outgoing = any(peer is p for p in state.outgoing())
         if state.job.stopping or not (state.is_member(peer.id) or outgoing):
             message = state.job.stopping or peer.left("it left before it was a member")

@@ -145,6 +145,8 @@ class KillRequested:
     message: str
     restart: bool = False
     """Whether the launcher should start the island again."""
+    is_heard: bool = False
+    """Whether its launcher is certain to learn of this, so that its site is not away."""
     is_earlier: bool = False
     """Whether this repeats an order from an earlier run, so that the island may be unknown."""
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from atoll.membership.events import Wait, WaitGivenUp
-from atoll.membership.messages import Departure, Report
+from atoll.membership.messages import COMPLETE, Departure, Report, StopNotice
 from atoll.membership.records import IslandRecord, Peer
 from atoll.membership.state import PREVIOUS_RUN, State
 
@@ -82,6 +82,23 @@ def on_founded(state: State, rank: int) -> None:
     job.ahead = {name: round_ for name, round_ in job.ahead.items() if round_ != rank & _ROUND}
     job.absent, job.coming = {}, {}
     job.wait, job.wait_since_s, job.has_given_up = None, None, False
+
+
+def stop_late_joiners(state: State) -> None:
+    """Sends away the islands that still fetch the state once all its holders have finished. One of
+    them would otherwise give the job an older state, and train its last rounds again."""
+    holders = (state.peers[peer] for peer in state.views.holders if peer in state.peers)
+    if not (state.job.trained and all(peer.leaving is Departure.FINISHED for peer in holders)):
+        return
+    for island in list(state.islands.values()):
+        peers = list(island.peers.values())
+        is_syncing = any(peer.report and peer.report.phase == "syncing" for peer in peers)
+        if is_syncing and not any(p.leaving or p.id in state.views.holders for p in peers):
+            for peer in peers:
+                if peer.stream is not None:
+                    state.close(peer.stream, StopNotice(message=COMPLETE))
+                    peer.stream = None
+            state.lose(peers[0], Departure.STOPPED, COMPLETE)
 
 
 def must_wait(state: State, founders: Sequence[IslandRecord]) -> bool:

@@ -86,7 +86,7 @@ def kill(state: State, event: KillRequested) -> None:
     is_known = island is not None or event.island in state.history.names or is_awaited
     if not event.restart and (is_known or event.is_earlier):
         newest_state.forget(state, event.island)
-        remove(state, event.island)
+        remove(state, event.island, is_heard=event.is_heard)
     if island is None:
         return
     reason = Departure.SILENT if event.restart else Departure.KILLED

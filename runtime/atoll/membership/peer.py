@@ -7,6 +7,7 @@ and repeats them on every new stream, so a broken stream loses nothing.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import assert_never
@@ -136,6 +137,7 @@ class PeerMachine:
         self.island = island
         self.shard = shard
         self.order = 0
+        self.views = ""  # as in `Membership`
         self.view = View()  # as this peer's shard group sees it
         self.first_ops: Mapping[int, int] = {}
         self.holders: frozenset[PeerId] = frozenset()
@@ -481,6 +483,7 @@ class PeerMachine:
             self._send(self._news)
         if not self._secret:
             self._secret = message.secret
+            self.views = hashlib.sha256(b"atoll views" + message.secret).hexdigest()[:8]
             self._actions.append(StartEngine(secret=message.secret))
 
     def _on_expelled(self, reason: Departure, text: str) -> None:

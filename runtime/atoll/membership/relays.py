@@ -241,9 +241,12 @@ def _awaits_island(state: State, pair: Pair) -> bool:
         since_s = None if state.is_member(new.id) else new.listening_s
         if since_s is not None and state.now_s - since_s < ISLAND_FIRST_S:
             unreached = state.relays.unreached
-            others = (peer for peer in state.shard_group(new.info.shard) if peer.id not in pair)
+            are_new = not state.is_member(old.id)  # as after a reboot of all
+            others = state.peers.values() if are_new else state.shard_group(new.info.shard)
             if any(
-                are_linked(peer, old)
+                (are_new or are_linked(peer, old))
+                and peer.id not in pair
+                and peer.info.shard == new.info.shard
                 and not are_linked(peer, new)
                 and peer.id not in unreached
                 and not is_on_loopback(peer.info.endpoints)

@@ -54,5 +54,7 @@ class Membership:
     """This peer's part of its island's `max_rate`, or 0."""
     clock_s: float | None = None
     """The coordinator's Unix time minus this machine's monotonic time, once that is known."""
+    views: str = ""
+    """Names the series in which the coordinator numbers its views, once that is known."""
     history: Mapping[int, View] = field(default_factory=dict)
     """The most recent views passed to the engine, by epoch, including the current one."""

@@ -110,6 +110,10 @@ class State:
             self.peers[info.id] = peer
             self.admit(peer)
         self.job.dismissed = set(snapshot.barred)
+        self.measuring.restore(self.newest, self.peers)
+        for one, other in self.relays.by_pair:  # Their islands may return from a reboot.
+            if one in self.peers and other in self.peers:
+                self.relays.infos[one, other] = self.peers[one].info, self.peers[other].info
         for end in snapshot.ends:
             self.islands[end.shard.island].end = end
             self.shortlists.departing.add(end.shard.island)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from atoll.membership.events import JobEvent, Regrouped, Wait
@@ -15,6 +15,7 @@ from atoll.membership.messages import ChangeKind, Departure, LinkFigures, PeerId
 from atoll.membership.op_numbers import IssuedView
 from atoll.membership.records import Change, DepartureLog, IslandRecord, MemberCache, Peer, Seat
 from atoll.membership.steering import CourseNews, Orders
+from atoll.membership.topology import links_from
 
 KEPT_EVENTS = 10_000
 KEPT_ISLANDS = 1_000
@@ -119,6 +120,15 @@ class Measuring:
     installed_epoch: int = 0
     """The view that all members have been in since `settled_s`."""
     settled_s: float = 0.0
+
+    def restore(self, newest: IssuedView, peers: Collection[PeerId]) -> None:
+        """Takes the figures of a stored view, so that a reboot is not followed by probes."""
+        for shard, topology in enumerate(newest.topologies):
+            members = newest.view.shard_group(shard).ids if topology else ()
+            for one in (member for member in members if member in peers):
+                links = links_from(one, members, topology)
+                self.figures |= {(one, to): link for to, link in links.items() if to in peers}
+                self.measured.add(one)
 
     def forget(self, peer: PeerId, peers: Mapping[PeerId, Peer], now_s: float) -> None:
         """Drops one of `peers`, which departs, and keeps its figures for its successor."""

@@ -225,6 +225,13 @@ class SharedOuter(JobState):
         self.op_number += 1
         self.index += 1
         self.is_model_stale = mid_step
+        if self.kept_sync is not None and not self.index % self.fragments:
+            weights = zip(exchanged.members, exchanged.weights, strict=False)
+            notes = zip(exchanged.members, exchanged.notes, strict=False)
+            self.kept_sync.round_closed(
+                trained=(peer for peer, weight in weights if weight > 0),
+                late=(peer for peer, note in notes if note.late),
+            )
 
     def assign_next_round(self, ledger: ledgers.Ledger, members: Sequence[PeerId]) -> None:
         """Counts a round that `ledger` has settled, and assigns shares of the planned length."""

@@ -20,7 +20,7 @@ from atoll.checkpoint.peek import stored_values
 from atoll.config import SessionSettings, parse_address, parse_addresses
 from atoll.data.batches import Limits
 from atoll.data.extent import extent_of
-from atoll.data.journal import Entry, Restart, append, by_job_clock
+from atoll.data.journal import Entry, Restart, append, by_job_clock, files_in
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
 from atoll.membership.messages import CAN_REGROUP, MAX_NOTICE, MAY_REGROUP, Departure
@@ -459,8 +459,10 @@ class Session(Connection):
     def journal(self, entry: Entry | Restart) -> None:
         """Appends an entry to the data journal, if there is a log folder. Used by replicas."""
         if self.settings.log_dir is not None:
-            if (clock_s := self._client.membership().clock_s) is not None:
+            membership = self._client.membership()
+            if (clock_s := membership.clock_s) is not None:
                 entry = by_job_clock(entry, ahead_s=time.time() - time.monotonic() - clock_s)
+                entry = replace(entry, views=membership.views)
             append(self.settings.log_dir, self.island, entry, self.shard)
 
     # --- hooks for elastic islands ----------------------------------------------------------------
@@ -702,12 +704,18 @@ class Session(Connection):
     def _restore(self, method: Checkpointable) -> bool:
         has_restored = self._checkpoints.restore(method)
         # A state from `resume_from` makes later rounds void too. One entry per island is enough.
-        if (has_restored or method.round) and self.shard == 0:
+        if self.shard == 0 and (has_restored or method.round or self._may_have_trained()):
             restart = Restart(time_s=time.time(), restored=method.round, epoch=self.view.epoch)
             if (skipped := self._checkpoints.skipped) is not None:
                 restart = replace(restart, skipped=(skipped.round, skipped.created_s))
             self.journal(restart)
         return has_restored
+
+    def _may_have_trained(self) -> bool:
+        """Returns whether a job that begins with round 0 may have done so before."""
+        if self.settings.coordinator is None or (folder := self.settings.log_dir) is None:
+            return False
+        return self.view.epoch > 1 or bool(files_in(folder))
 
     def _state_fetched(self, fetched: Fetched) -> None:
         if self._metrics is not None:

@@ -1,6 +1,6 @@
 """The pure rules for names, due rounds, ordering, and packing tensors into files."""
 
-from atoll.checkpoint import rules
+from atoll.checkpoint import cadence, rules
 from atoll.checkpoint.rules import PartInfo
 
 
@@ -30,3 +30,8 @@ def test_tensors_are_packed_into_bounded_files(monkeypatch):
     sizes = {"a": 4, "b": 6, "c": 1, "d": 99, "e": 0, "f": 10}
     assert rules.pack_into_files(sizes) == [["a", "b"], ["c"], ["d"], ["e", "f"]]
     assert rules.pack_into_files({}) == []
+
+
+def test_a_small_state_is_written_more_often_in_slots_that_nest():
+    sizes = [0, 1_000, 20_000_000, 300_000_000, 300_000_001, 8_000_000_000]
+    assert [*map(cadence.interval_for, sizes)] == [600, 18.75, 37.5, 300, 600, 600]

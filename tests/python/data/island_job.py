@@ -117,7 +117,7 @@ def _kill(job: Job, outcome: Outcome, kills: int, rng: random.Random) -> None:
 
 
 def _last_round(path: Path) -> int:
-    lines = path.read_bytes().split(b"\n")
+    lines = [line for line in path.read_bytes().split(b"\n") if b'"restored": 0' not in line]
     return parse(lines[-2].decode()).round if len(lines) > 1 else 0
 
 

@@ -146,3 +146,20 @@ def test_a_full_disk_is_reported_once(tmp_path, caplog):
     for one in GOOD:
         append(tmp_path, "reef", one)
     assert caplog.text.count("the journal of samples is incomplete") == 1
+
+
+def test_restarts_are_ordered_by_their_views_whatever_the_clock_says(tmp_path):
+    """The clock is set back after view 1, and that view's island trains on in vain."""
+
+    def at(time_s, round_, epoch, views="one"):
+        return replace(entry(round_, 0, 1), time_s=time_s, epoch=epoch, views=views)
+
+    stays = [at(900, 1, 1), at(20, 2, 3), at(40, 3, 5), at(1100, 4, 1, "two")]
+    restarts = [
+        Restart(time_s=10, restored=1, epoch=3, views="one"),
+        Restart(time_s=5, restored=2, epoch=5, views="one"),
+        Restart(time_s=1000, restored=3, epoch=1, views="two"),
+    ]
+    for record in (*stays, at(901, 2, 1), at(15, 3, 1), at(21, 3, 3), at(41, 4, 5), *restarts):
+        append(tmp_path, "a", record)
+    assert read(tmp_path) == {"a": stays}

@@ -68,6 +68,7 @@ class Host:
         patch.setattr(client, "CoordinatorStream", partial(Attachment, self))
         patch.setattr(client, "close_in_children", lambda addresses: None)
         patch.setattr(client, "TICK_S", _TICK_S)
+        patch.setattr("atoll.session.ending._POLL_S", _RETRY_S)  # A quarter of all wake-ups.
         patch.setattr(client.ControlClient, "_diagnose_timeout", _no_answer)
         patch.setattr(Session, "__init__", _without_probes)
         patch.setattr(asyncio, "new_event_loop", Loop)
@@ -85,8 +86,8 @@ class Host:
 
     # --- processes and their links ----------------------------------------------------------------
 
-    def start(self, name: str, script) -> Process:
-        process = Process(name)
+    def start(self, name: str, script, ahead_s: float = 0.0) -> Process:
+        process = Process(name, ahead_s)
         self.scheduler.start(threading.Thread(target=script, name="main"), process)
         return process
 
@@ -199,7 +200,7 @@ class Attachment:
     def __init__(self, host: Host, coordinator: str, on_event, wanted, identity=None) -> None:
         self._host, self._on_event, self._wanted = host, on_event, wanted
         self._stream: Stream | None = None
-        self.clock_s = time.time() - time.monotonic()
+        self.clock_s = host.scheduler.unix_s
 
     def open(self) -> None:
         if not self._wanted():

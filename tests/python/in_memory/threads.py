@@ -45,8 +45,9 @@ def current_task() -> Task | None:
 class Process:
     """The tasks that die together. Each thread belongs to the process that has started it."""
 
-    def __init__(self, name: str = "") -> None:
-        self.name, self.is_alive = name, True
+    def __init__(self, name: str = "", ahead_s: float = 0.0) -> None:
+        """Its machine's clock is `ahead_s` of the true time."""
+        self.name, self.is_alive, self.ahead_s = name, True, ahead_s
 
 
 class Task:
@@ -117,7 +118,7 @@ class Scheduler:
         self.began_s = self.now_s = 1000.0
         self.failures: list[BaseException] = []
         """What has escaped from threads and events. The first one ends the scheduler."""
-        self._unix_s, self._end_s, self._lag_s = unix_s - self.now_s, self.now_s + limit_s, lag_s
+        self.unix_s, self._end_s, self._lag_s = unix_s - self.now_s, self.now_s + limit_s, lag_s
         self._events, self._order = [], itertools.count()
         self._tasks: list[Task] = []
         self._next: Task | None = None
@@ -156,7 +157,7 @@ class Scheduler:
         return self.now_s
 
     def time(self) -> float:
-        return self._unix_s + self.now_s
+        return self.unix_s + self.now_s + current_task().process.ahead_s
 
     def sleep(self, seconds: float) -> None:
         self.park(self.now_s + seconds)

@@ -283,7 +283,8 @@ def test_every_shard_group_of_a_process_gets_the_plan(sites):
     job = run(sites(), [2, 1], 2, [{"inside": "ddp", "data": {"rounds": 3, "half_open": True}}])
     states = {}
     for path in job.folder.glob("ledger-*.jsonl"):
-        for line in map(json.loads, path.read_text().splitlines()):
+        lines = [line for line in path.read_text().splitlines() if '"restored": 0' not in line]
+        for line in map(json.loads, lines):
             assert line["used"]
             states.setdefault(line["round"], set()).add(line["digest"])
     assert [len(one) for one in states.values()] == [2, 2, 2]  # one state for each shard group

@@ -240,6 +240,24 @@ def test_a_views_topology_survives_a_coordinator_restart():
     assert other.machine._state.newest.topology(0) == install.topology
 
 
+def test_no_link_is_probed_again_after_a_reboot_of_all():
+    bench = Bench().form("ab")
+    bench.wait(1.1, beating="ab")
+    answer(bench, "ab")
+    topology = install_all(bench, "ab").topology
+    bench = Bench(bench.saved)
+    for name in "ab":
+        bench.register(name.upper(), island=name)
+        bench.send(name.upper(), Listening(endpoints=(Endpoint(host="h", port=2),)), Ready())
+    bench.link("AB")
+    bench.wait(3.0, beating="AB")
+    install = bench.install("A")
+    for name in "AB":
+        bench.send(name, Installed(epoch=install.view.epoch))
+    bench.wait(1.1, beating="AB")
+    assert (install.topology, measures(bench, "A")) == (topology, [])
+
+
 # --- a peer ---------------------------------------------------------------------------------------
 
 

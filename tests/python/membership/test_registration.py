@@ -106,6 +106,22 @@ def test_a_complete_job_refuses_newcomers():
         assert "the job is complete" in job.refusal("new")
 
 
+@pytest.mark.parametrize("is_member", [False, True])
+def test_a_joiner_without_the_state_does_not_outlast_the_jobs_end(is_member):
+    bench = Bench().form("a")
+    bench.send("a", Report(round=3))
+    bench.join("b", "a")
+    bench.send("b", Report(phase="syncing"))
+    if is_member:
+        bench.all_fenced("a", 1)
+        bench.all_installed("ab", 2)
+    bench.send("a", Leave(reason=Departure.FINISHED))
+    assert isinstance(bench.last("b"), StopNotice)
+    bench.all_fenced("a", 1 + is_member)
+    bench.all_installed("a", 2 + is_member)
+    assert bench.status().complete
+
+
 def test_a_job_that_has_not_trained_is_not_complete():
     bench = Bench().form("ab")
     finish_all(bench, "ab")

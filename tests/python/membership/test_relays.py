@@ -216,6 +216,20 @@ def test_a_restarted_coordinator_knows_the_relays():
     assert again.status(0.0).relayed == (Relayed(one=B, other=D, relay=A),)
 
 
+def test_after_a_reboot_of_all_a_relayed_pair_does_not_wait_for_its_dials():
+    bench = Bench(members_with_relay().saved, host_relays=True)
+    for name in "abd":
+        bench.register(name.upper(), island=name)
+        bench.send(name.upper(), Listening(endpoints=HERE))
+    link(bench, "A", "B")
+    bench.wait(DIRECT_S + 0.1, beating="ABD")
+    assert relayed(bench, "A") == ()  # The coordinator's host would be a detour.
+    link(bench, "A", "D")
+    assert relayed(bench, "A") == (
+        Relayed(one=peer_id("B"), other=peer_id("D"), relay=peer_id("A")),
+    )
+
+
 # --- a peer ---------------------------------------------------------------------------------------
 
 

@@ -117,7 +117,7 @@ def newest_rounds(folder: Path) -> dict[str, int]:
         with path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - 20_000))
             lines = file.read().split(b"\n")
-        if len(lines) > 2:
+        if len(lines) > 2 and b'"restored"' not in lines[-2]:
             newest[path.stem.removeprefix("ledger-")] = parse(lines[-2].decode()).round
     return newest
 

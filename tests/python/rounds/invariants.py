@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from pathlib import Path
 
 import numpy as np
@@ -48,7 +48,7 @@ OUTLASTS_AN_OUTAGE = (
     r"shared\.(learning|peaks|_intake|attached)$",
     # The state and what is served with it. `_check_state` compares them.
     r"shared\.(state|digest|layout|_attachments|_past)$",
-    r"kept_sync\.(_attachments|_captured|_latest|_keep)$",
+    r"kept_sync\.(_attachments|_captured|_undo|_latest|_keep)$",
 )
 """The only fields of these parts in which an island that comes back may differ from a new one. A
 field that is added to a part must therefore be reset in its `drop_work`, or be named here."""
@@ -57,13 +57,18 @@ field that is added to a part must therefore be reset in its `drop_work`, or be 
 class Invariants(logging.Handler):
     """Watches the islands of one job, and their log. `seen` counts the comparisons."""
 
-    def __init__(self, host, url: Path, say) -> None:
+    def __init__(self, host, folder: Path, say) -> None:
+        """The job's checkpoints are in the folders `checkpoints*` of `folder`."""
         super().__init__()
-        self._host, self.url, self._say = host, url, say
+        self._host, self._folder, self._say = host, folder, say
         self.methods, self.seen = {}, Counter()
         self.round, self.rolled_back_to = 0, None
-        self._schedules, self._rounds, self._states, self._entries = {}, {}, {}, {}
-        self._journals, self._beginnings = {}, []  # (view, round) that the job has begun from
+        self._kept, self._rounds, self._states, self._entries = {}, {}, {}, {}
+        self._journals, self._beginnings = (
+            defaultdict(list),
+            [],
+        )  # (view, round) that the job has begun from
+        self._restarts, self._reported, self._has_resumed = [], 0, False
 
     def __enter__(self) -> None:
         logging.getLogger("atoll").addHandler(self)
@@ -74,6 +79,7 @@ class Invariants(logging.Handler):
             seed(shared, *arguments)
 
         self._host.scheduler.patch.setattr(SharedOuter, "seed", seed_and_check)
+        self._host.scheduler.patch.setattr("atoll.session.session.append", self._record)
 
     def __exit__(self, *_: object) -> None:
         logging.getLogger("atoll").removeHandler(self)
@@ -91,34 +97,35 @@ class Invariants(logging.Handler):
         self._say(island, record.levelname, text)
         self._require(not (_ALARMS.search(text) or record.exc_info), "no false alarm", text)
         if "keep:" in text and "fresh" in text:
-            suppliers = [name for name in self._suppliers.get(island, ()) if self.is_in(name)]
+            has = (name for name, one in self.methods.items() if not one.kept_sync.is_missing)
+            suppliers = [name for name in has if name != island and self.is_in(name)]
             self._require(not suppliers, "kept objects", f"{island}: {text}; {suppliers} had them")
 
     # --- what the job tells -----------------------------------------------------------------------
 
-    def watch_session(self, session) -> None:
-        records = self._journals.setdefault(session.island, [])
+    def _record(self, folder: Path, island: str, entry, shard: int) -> None:
+        journal.append(folder, island, entry, shard)
+        entry = journal.record_of(journal.line_of(entry).encode())
+        if isinstance(entry, journal.Restart):
+            self._restarts.append(entry)
+            return
         cut_off, process = self._host.network.cut_off, current_task().process
 
-        def record(entry) -> None:
-            if isinstance(entry, journal.Restart):
-                return
-            self._say(session.island, f"commits round {entry.round} in view {entry.epoch}")
-            records.append(entry)
-            self.round = entry.round if self._counts(entry) else self.round
-            self._check_samples(session)
-            if session.island not in cut_off:
-                self._host.scheduler.after(_REPORT_S, lambda: note_reported(entry))
+        def note_reported() -> None:
+            if island not in cut_off and process.is_alive and self._counts(entry):
+                self._rounds[island] = entry.round
+                self._reported = max(self._reported, entry.round)
 
-        def note_reported(entry) -> None:
-            if session.island not in cut_off and process.is_alive and self._counts(entry):
-                self._rounds[session.island] = entry.round
+        self._say(island, f"commits round {entry.round} in view {entry.epoch}")
+        self._journals[island].append(entry)
+        self.round = entry.round if self._counts(entry) else self.round
+        self._check_samples(island)
+        if island not in cut_off and self._host.machine is not None:
+            self._host.scheduler.after(_REPORT_S, note_reported)
 
-        session.journal = record
-
-    def watch_method(self, outer, schedule, *, on_entered) -> None:
+    def watch_method(self, outer, schedule, average, *, on_entered) -> None:
         rounds, island = outer.rounds, outer.rounds.session.island
-        self.methods[island], self._schedules[island] = outer, schedule
+        self.methods[island], self._kept[island] = outer, (schedule, average)
         absorb, on_joined = rounds.absorb, rounds.schedule.on_joined
 
         def absorb_and_check(**options):
@@ -146,11 +153,6 @@ class Invariants(logging.Handler):
         view = self._host.machine and self._host.machine.view
         return bool(view) and session.peer_id in view.ids and session._has_state
 
-    @property
-    def _suppliers(self) -> dict[str, list[str]]:
-        has = [name for name, one in self.methods.items() if not one.kept_sync.is_missing]
-        return {name: [other for other in has if other != name] for name in self._journals}
-
     # --- the checks -------------------------------------------------------------------------------
 
     def _check_state(self, rounds, epoch: int) -> None:
@@ -169,12 +171,20 @@ class Invariants(logging.Handler):
         """Returns False if the job has since begun again from an earlier round."""
         return all(entry.epoch >= at or entry.round <= round_ for at, round_ in self._beginnings)
 
-    def _check_samples(self, session) -> None:
-        method = self.methods.get(session.island)
+    def stored(self, pattern: str = "checkpoints*") -> list[int]:
+        """Returns the rounds that are stored at any site."""
+        surveys = (catalog.survey(str(url)) for url in self._folder.glob(pattern))
+        return [one.key[0] for survey in surveys for one in survey if one.is_sound]
+
+    def _check_samples(self, island: str) -> None:
+        method = self.methods.get(island)
         if method is None or not method.rounds.has_ledger:
             return
-        journals = {name: [*filter(self._counts, own)] for name, own in self._journals.items()}
-        extent = self._journals[session.island][-1].extent
+        journals = {
+            name: journal.drop_void_entries(own, self._restarts)
+            for name, own in self._journals.items()
+        }
+        extent = self._journals[island][-1].extent
         sizes = {"shards": extent.shards} if extent.shards else {"samples": 1 << 62}
         problems = journal.audit(journals, passes=0, **sizes).problems
         self._require(not problems, "each sample once", "; ".join(problems))
@@ -182,12 +192,17 @@ class Invariants(logging.Handler):
     def _check_nothing_undone(self, shared) -> None:
         to, self.rolled_back_to = self.rolled_back_to, None
         self.round = shared.round
+        self._has_resumed |= shared.beginning is not None
         self._beginnings.append((shared.session.view.epoch, shared.round))
         if to is not None:
             self._require(shared.round == to, "nothing undone", f"round {shared.round}, not {to}")
             self._rounds.clear()
+            self._reported = 0
         elif not isinstance(shared, UnsharedOuter):
-            stored = [one.key[0] for one in catalog.survey(str(self.url)) if one.is_sound]
+            # Nobody can know what an absent site has stored on its own disk while it was cut off.
+            here = [f"checkpoints-{member.island}" for member in shared.session.view.members]
+            stored = [round_ for at in ("checkpoints", *here) for round_ in self.stored(at)]
+            stored += [round_ for round_ in self.stored() if round_ <= self._reported]
             newest = max([0, *stored, *self._rounds.values()])
             text = f"{shared.session.island} goes on from round {shared.round} of {newest}"
             self._require(shared.round >= newest, "nothing undone", text)
@@ -209,15 +224,16 @@ class Invariants(logging.Handler):
             self._require(not paths, "as a joiner", f"back and new differ in {paths}")
 
     def before_step(self, island: str) -> None:
-        rounds, schedule = self.methods[island].rounds, self._schedules[island]
+        rounds, (schedule, average) = self.methods[island].rounds, self._kept[island]
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")
         if may_be_late or not rounds.has_ledger:
             return  # These islands only estimate the job's steps.
-        count, steps = schedule.last_epoch, rounds.pilot.position.steps
+        counts, steps = (schedule.last_epoch, int(average.steps[0])), rounds.pilot.position.steps
         # A checkpoint is taken when its round's last result arrives, some steps into the next.
-        most = steps + getattr(rounds.schedule, "delay_steps", 0)
-        text = f"{island}'s schedule is at step {count}, and the job at {steps}"
-        self._require(count <= most, "kept objects", text)
+        lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)
+        most = steps + lead * self._has_resumed
+        text = f"{island}'s schedule and average are at steps {counts}, and the job at {steps}"
+        self._require(max(counts) <= most, "kept objects", text)
 
 
 def fields_of(rounds) -> dict[str, object]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import random
 import sys
 import tempfile
@@ -17,6 +18,7 @@ import time
 import warnings
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 if __name__ == "__main__":
@@ -28,15 +30,18 @@ from invariants import Invariants
 
 import atoll
 from atoll import errors
-from atoll.checkpoint import catalog, rollbacks
+from atoll.checkpoint import rollbacks
 from atoll.membership.steering import Order
 from atoll.rounds import past_steps
 from atoll.rounds.shared import SharedOuter
 from in_memory.host import Host
 
 STEP_S, WIDTH, SAMPLES = 0.1, 24, 600
-FAULTS = {"kill": 3, "join": 3, "outage": 4, "blackout": 2, "reboot": 1, "rollback": 1}
-"""Their weights. An outage cuts off one island, and a blackout expels all of them."""
+FAULTS = {"kill": 2, "join": 3, "outage": 4, "blackout": 2, "rollback": 1}
+FAULTS |= {"power_cut": 1, "lost_coordinator": 1, "reboot": 2}
+"""Their weights. An outage cuts off one island, and a blackout expels all of them. A power cut hits
+one island's machine, and a reboot all machines, which return in any order."""
+_DAY_S = 86400.0
 
 _TIMEOUTS = {"silence_s": 0.5, "heartbeat_s": 0.1, "dial_timeout_s": 1.0}
 _COORDINATOR = {
@@ -52,6 +57,7 @@ _COORDINATOR = {
 """The real timeouts in about the same proportions, so that an outage lasts a few rounds."""
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
 _MOST_RESTARTS = 8
+_IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,6 +89,10 @@ class History:
     packing_s: float = 0.0
     publishing_s: float = 0.0
     """How long it takes to pack one, and to hash a state before it is served."""
+    shares_disk: bool = True
+    """Whether all islands have one location for checkpoints."""
+    has_wrong_clocks: bool = False
+    """Whether each start of an island has a clock that is up to a day off."""
     seed: int = 0
 
 
@@ -116,6 +126,8 @@ def drawn(seed: int) -> History:
         places=rng.choice([2, 3, 128]),
         packing_s=rng.choice([0.0, 0.05, 0.25]),
         publishing_s=rng.choice([0.0, 0.04]),
+        shares_disk=rng.random() < 0.4,
+        has_wrong_clocks=rng.random() < 0.5,
         seed=seed,
     )
 
@@ -151,10 +163,10 @@ class Job:
             min_islands=history.founders,
             **_COORDINATOR,
         )
-        self.checks = Invariants(self.host, folder / "checkpoints", self.say)
+        self.checks = Invariants(self.host, folder, self.say)
         self.processes, self.starts = {}, Counter()
         self._held_until_s, self._twins = 0.0, set()
-        self._faults = [*history.faults]
+        self._faults, self._random = [*history.faults], random.Random(history.seed)
 
     def say(self, *words: object) -> None:
         self._say(f"{self.host.scheduler.now_s - self.host.scheduler.began_s:8.3f}", *words)
@@ -207,19 +219,35 @@ class Job:
             self.host.expel(island)
         time.sleep(fault.lasts_s)
 
-    def _reboot(self, fault: Fault) -> None:
-        islands = [*self.processes]
+    def _replaced(self, fault: Fault) -> None:
+        """A new island joins while this one is cut off. If that was alone, it trains on in vain."""
+        self.host.cut_off(fault.island, fault.lasts_s)
+        self.host.expel(fault.island)
+        self._start(self._new_name())
+        time.sleep(fault.lasts_s)
+
+    def _power_cut(self, fault: Fault) -> None:
+        self.host.cut_off(fault.island, fault.lasts_s)
+        self._stop(fault.island)
+        time.sleep(fault.lasts_s)
+        self._start(fault.island)
+
+    def _lost_coordinator(self, fault: Fault) -> None:
         self.host.kill_coordinator()
-        for island in islands:
-            self._stop(island)
         time.sleep(fault.lasts_s)
         self.host.start_coordinator()
-        for island in islands:
-            self._start(island)
+
+    def _reboot(self, fault: Fault) -> None:
+        boots = [self.host.start_coordinator, *(partial(self._start, i) for i in self.processes)]
+        self.host.kill_coordinator()
+        for island in [*self.processes]:
+            self._stop(island)
+        for boot in self._random.sample(boots, len(boots)):
+            time.sleep(self._random.uniform(0, fault.lasts_s))
+            boot()
 
     def _rollback(self, fault: Fault) -> None:
-        stored = [one.key[0] for one in catalog.survey(str(self.checks.url)) if one.is_sound]
-        if stored:
+        if stored := self.checks.stored():
             self.checks.rolled_back_to = to = min(stored)
             number = rollbacks.next_number(0, time.time())
             values = {"to": to, "skip_data": False}
@@ -235,7 +263,9 @@ class Job:
         if island not in self.processes:
             self.starts[island] += 1
             assert self.starts[island] <= _MOST_RESTARTS, f"{island} keeps failing"
-            self.processes[island] = self.host.start(island, lambda: self._launch(island, after_s))
+            ahead_s = self._random.uniform(-_DAY_S, _DAY_S) * self.history.has_wrong_clocks
+            script = partial(self._launch, island, after_s)
+            self.processes[island] = self.host.start(island, script, ahead_s)
 
     def _stop(self, island: str) -> None:
         if island in self.processes:
@@ -264,13 +294,15 @@ class Job:
         schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.99)
         keep = {"average": average} | ({"schedule": schedule} if history.keeps_schedule else {})
         settings = self.host.settings | _TIMEOUTS | {"island": island, "checkpoint_every": 3}
-        settings |= {"checkpoint_url": str(self.checks.url), "restart": self.starts[island] - 1}
+        url = self._folder / ("checkpoints" if history.shares_disk else f"checkpoints-{island}")
+        (logs := self._folder / island).mkdir(exist_ok=True)
+        settings |= {"checkpoint_url": str(url), "log_dir": logs}
+        settings |= {"restart": self.starts[island] - 1}
         step_s = STEP_S / history.speeds["abcdefgh".index(island) % len(history.speeds)]
         data = atoll.Shards(lambda at: [*range(50)], 12) if is_stream else range(SAMPLES)
         with atoll.join(settings) as session:
-            self.checks.watch_session(session)
             outer = getattr(atoll, history.method)(session, model, inner, keep=keep, **options)
-            self.checks.watch_method(outer, schedule, on_entered=self._wait_for_twins)
+            self.checks.watch_method(outer, schedule, average, on_entered=self._wait_for_twins)
             limits = {"rounds": history.rounds, "private": is_private}
             for batch in session.batches(data, batch_size=2, collate=sum, **limits):
                 self.checks.before_step(island)
@@ -305,7 +337,7 @@ def _slow_down(patch, owner: object, name: str, seconds: float) -> None:
 
 def run(history: History, say=lambda *words: None) -> Job:
     """Raises AssertionError, or whatever has ended an island against the rules."""
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory(dir=_IN_MEMORY) as folder:
         job = Job(history, Path(folder), say)
         try:
             job.run()
@@ -321,6 +353,8 @@ def main(first: int, end: int | None = None) -> int:
         print(history := drawn(first))
         run(history, print)
         return 0
+    import torch._dynamo  # noqa: F401 - The first optimizer would load it.
+
     gc.freeze()  # An island searches the heap for its schedule.
     failed, began_s = 0, time.process_time()
     for seed in range(first, end):

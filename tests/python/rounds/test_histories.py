@@ -10,12 +10,13 @@ import pytest
 import torch._dynamo  # noqa: F401 - Loaded before the heap is frozen, it is not searched.
 from job_histories import Fault, History, drawn, run
 
-from atoll.data import ledger
+from atoll.data import journal, ledger
 from atoll.job.keeping.following import FollowingSchedules
 from atoll.job.keeping.kept_sync import KeptSync
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.outer import Eager, Nesterov
 from atoll.rounds.joining.sweep import Sweep
+from atoll.session import Session
 from atoll.session.island_checkpoints import IslandCheckpoints
 from atoll.state.transfer import blame
 from in_memory.threads import current_task
@@ -27,10 +28,7 @@ SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
 
 
 @pytest.mark.parametrize("seed", [*range(SEEDS), *map(full, range(SEEDS, SEEDS + 100))])
-def test_a_history_keeps_the_invariants(seed, request):
-    if seed == 115:
-        reason = "with a quorum, an island that enters in round 0 may miss the large kept objects"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
+def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 
 
@@ -66,6 +64,27 @@ def only_one_serves_large_objects(patch):
 
 def keeps_dropped_steps_in_kept_objects(patch):
     patch.setattr(KeptSync, "seed", lambda sync, kept: sync.mark_loaded())
+
+
+def overwrites_large_objects_at_once(patch):
+    patch.setattr("atoll.job.keeping.kept_sync._TRIES", 0)
+
+
+def keeps_dropped_steps_in_large_objects(patch):
+    patch.setattr("atoll.job.keeping.kept.UNDO_BYTES", 0)
+
+
+def records_no_restart_from_round_0(patch):
+    patch.setattr(Session, "_may_have_trained", lambda session: False)
+
+
+def orders_restarts_by_time(patch):
+    first_after = journal.Restarts._first_after
+    patch.setattr(
+        journal.Restarts,
+        "_first_after",
+        lambda all_, one: first_after(all_, replace(one, views="")),
+    )
 
 
 def keeps_dropped_steps_in_a_schedule(patch):
@@ -109,6 +128,21 @@ RETURN = History(
     places=2,
     publishing_s=0.04,
 )
+LATE_JOINER = History(
+    method="LocalSGD",
+    options={"quorum": 1},
+    faults=(
+        Fault(kind="blackout", round=0, delay_s=0.296, lasts_s=1.6),
+        Fault(kind="join", round=0, delay_s=0.348),
+    ),
+    founders=3,
+    rounds=6,
+    speeds=(0.4, 1.0, 1.0, 0.9),
+    delay_s=0.01,
+    lag_s=0.03,
+    seed=115,
+)
+LONE = replace(SHORT, founders=1, rounds=14)
 FAULTS = {
     keeps_the_last_mean: ("as a joiner", [replace(OUTAGE, options={"overlap": "eager"})]),
     keeps_the_residual: (
@@ -117,6 +151,16 @@ FAULTS = {
     ),
     only_one_serves_large_objects: ("kept objects", [replace(JOINS, seed=n) for n in range(30)]),
     keeps_dropped_steps_in_kept_objects: ("kept objects", [BLACKOUT]),
+    overwrites_large_objects_at_once: ("kept objects", [LATE_JOINER]),
+    keeps_dropped_steps_in_large_objects: ("kept objects", [BLACKOUT]),
+    records_no_restart_from_round_0: (
+        "each sample once",
+        [replace(SHORT, faults=(Fault(kind="reboot", round=1),))],
+    ),
+    orders_restarts_by_time: (
+        "each sample once",
+        [replace(LONE, faults=(Fault(kind="replaced", round=1, lasts_s=3.0),))],
+    ),
     keeps_dropped_steps_in_a_schedule: ("kept objects", [replace(BLACKOUT, keeps_schedule=False)]),
     blames_for_a_reused_place: (
         "no false alarm: .* corrupt chunk",

@@ -66,6 +66,7 @@ class FollowingSchedules:
         self._followed = [_Followed(schedule=one, is_kept=True) for one in kept]
         self._left_alone: list[object] = []
         self._missed = 0  # the job's steps before this process's first
+        self._own_steps = 0
 
     def leave_alone(self, schedule: object) -> None:
         """Names a schedule that a trainer's callback moves. Call it before the first step."""
@@ -73,6 +74,7 @@ class FollowingSchedules:
 
     def after_step(self, own_steps: int) -> None:
         """Notes the schedules' counts when this process has taken `own_steps` steps."""
+        self._own_steps = own_steps
         if own_steps == 1:
             self._begin()
         for one in self._followed:
@@ -81,8 +83,8 @@ class FollowingSchedules:
             one.advances, one.rests = (one.advances + 1, 0) if has_advanced else (0, one.rests + 1)
             if one.rests > _STEPS_OBSERVED:
                 one.lag = None
-            elif one.lag is None and one.advances == _STEPS_OBSERVED:
-                one.lag = self._lag_of(one, own_steps)
+            elif one.advances == _STEPS_OBSERVED:
+                one.lag = self._lag_of(one, own_steps) if one.lag is None else one.lag
                 if own_steps <= _FIRST_STEPS:
                     one.length = self._length_in_run(one.schedule)
             if one.length and has_advanced:
@@ -103,6 +105,8 @@ class FollowingSchedules:
         ones are loaded instead."""
         for one in self._followed:
             one.may_be_ahead = not one.is_kept
+            if one.may_be_ahead and one.count == self._own_steps <= _STEPS_OBSERVED:
+                one.lag, one.rests = self._missed, 0  # It has advanced with all steps so far.
 
     def _begin(self) -> None:
         self._missed = self._pilot.position.steps - 1

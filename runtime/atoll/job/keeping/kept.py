@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
@@ -28,6 +29,10 @@ logger = logging.getLogger(__name__)
 
 LARGE_BYTES = 1 << 20
 """Larger objects are copied only on demand. At 5 GB/s this size costs 0.2 ms per round."""
+
+UNDO_BYTES = 128 << 20
+"""Large objects of this size in all are copied every round too, so that an outage's steps can be
+undone in them. That takes up to 27 ms, and twice this memory."""
 
 _BASE_LIMIT_BYTES = 64 << 20
 """The constant part of the limit on what another island may send."""
@@ -113,6 +118,12 @@ class KeptObjects:
         sizes = {name: self._pack(name).nbytes for name in self._objects}
         self._large = {name for name, obj in self._objects.items() if obj.grows}
         self._large |= {name for name, nbytes in sizes.items() if nbytes > LARGE_BYTES}
+        fixed = [n for n in sorted(self._large) if not self._objects[n].grows]
+        fixed.sort(key=sizes.__getitem__)
+        totals = accumulate(sizes[name] for name in fixed)
+        self._undone = {n for n, total in zip(fixed, totals, strict=True) if total <= UNDO_BYTES}
+        self.too_large = [name for name in fixed if name not in self._undone]
+        """The objects that `for_undoing` leaves out, apart from optimizers."""
         self._unsendable: set[str] = set()
         parameters = [p for group in inner.param_groups for p in group["params"]]
         numel = sum(local_of(p).numel() for p in parameters)
@@ -132,8 +143,9 @@ class KeptObjects:
         large: bool,
         before: KeptSnapshot | None = None,
         allocate: Allocator | None = None,
+        also: Collection[str] = (),
     ) -> KeptSnapshot:
-        """Copies the objects' states, including large ones only if `large` is set.
+        """Copies the objects' states, including large ones only if `large` or `also` says so.
 
         States already in `before` are reused. `allocate` supplies the memory.
         """
@@ -141,7 +153,7 @@ class KeptObjects:
         for name in self._objects:
             if before is not None and name in before.objects:
                 parts[name] = _Copied(before, name)
-            elif large or name not in self._large:
+            elif large or name in also or name not in self._large:
                 self._add(parts, name)
         entries, data = _joined(parts, allocate or _allocate)
         numbers = Packed([numbers_of(group) for group in self._inner.param_groups]).json
@@ -153,6 +165,12 @@ class KeptObjects:
             left_out=tuple(name for name in self._objects if name not in entries),
             data=data,
         )
+
+    def for_undoing(self, kept: KeptSnapshot) -> KeptSnapshot:
+        """Adds to a fresh snapshot the large objects that are worth a copy in every round."""
+        if self._undone.isdisjoint(kept.left_out):
+            return kept
+        return self.capture(kept.round, kept.island, large=False, before=kept, also=self._undone)
 
     def rebuilt(
         self, values: Mapping[str, Any], saved: Mapping[str, Sequence[Saved]], **states: Any

@@ -5,8 +5,9 @@ the shared state. A joiner loads another island's snapshot of its own first roun
 that round with the same settings. A checkpoint holds its writer's snapshot.
 
 It takes the first answer, because a late member may be waiting for an op that needs the joiner. So
-every member adds the large objects when there is a new one. An island that has not loaded the job's
-objects yet serves none.
+every member adds the large objects when there is a new one, and serves that snapshot until the new
+one has trained, since it may be late too. An island that has not loaded the job's objects yet
+serves none.
 
 All processes of a joiner must copy from the same island, because values such as a gradient scaler's
 scale must be equal within an island.
@@ -28,7 +29,7 @@ from atoll.job.keeping.kept import KeptSnapshot, snapshot_from
 from atoll.state.attachments import RESERVED_PLACES, fetch_attachment
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from atoll.job.keeping.kept import KeptObjects
     from atoll.membership.messages import PeerId
@@ -51,6 +52,10 @@ _CHANNEL = 5
 _MAX_ATTEMPTS = 5
 """A holder may die after serving only some of a joiner's processes, which forces a retry."""
 
+_LACKS_LARGE = "lacks_large"
+_TRIES = 2
+"""A joiner looks for the large objects before each of its first so many data shares."""
+
 
 class KeptSync:
     """Captures, serves and fetches the kept objects of one method."""
@@ -65,14 +70,26 @@ class KeptSync:
         self._is_second_try = False
         self._latest: KeptSnapshot | None = None  # a fallback in case all other islands are lost
         self._captured: tuple[KeptSnapshot, ...] = ()
+        self._undo: tuple[KeptSnapshot, ...] = ()  # of the same rounds, with more objects
         self._members: frozenset[PeerId] = frozenset()
+        self._owed: dict[PeerId, int] = {}  # the tries that new members have left
+        self._place_of_large = 0
+        self._late: frozenset[PeerId] = frozenset()
         self._comparisons = 0  # within the island; used as the tag
 
     def seed(self, kept: KeptSnapshot | None) -> None:
         """Makes this island's objects the job's, after loading a checkpoint's snapshot if given, or
         else the newest that it has of the job's."""
+        is_undoing = kept is None
         if (kept := kept or self._latest) is not None and self._session.sibling.is_first:
             self._keep.load(kept, self._session.island)
+            ahead = [name for name in self._keep.too_large if name in kept.left_out]
+            if ahead and is_undoing and not self._session.shard:
+                logger.warning(
+                    "keep: round %d begins again, but these objects are too large to be copied in "
+                    "every round, and keep the steps that the outage has dropped: %s",
+                    *(kept.round, ", ".join(ahead)),
+                )
         self._missing, self._latest = (), None
 
     def begin(self, round_: int, members: Sequence[PeerId], *, trains: bool) -> None:
@@ -89,7 +106,9 @@ class KeptSync:
         """
         if self._missing and round_ > 0:
             if trains:
+                self._serve_small(round_)
                 self._load_from_job(round_)
+                self._serve_small(round_)
             else:
                 self._latest = self._newest() or self._latest
         elif trains and self._missing:
@@ -98,17 +117,32 @@ class KeptSync:
         self._members = frozenset(members)
         if self._missing:
             return
-        kept = self._keep.capture(round_, self._session.island, large=bool(new) and round_ > 0)
+        new = new if round_ else frozenset()
+        owed = {peer: tries for peer, tries in self._owed.items() if tries and peer in members}
+        self._owed = owed | dict.fromkeys(new, _TRIES)
+        kept = self._keep.capture(round_, self._session.island, large=bool(new))
         self._captured, self._latest = (*self._captured[1 - RESERVED_PLACES :], kept), None
-        self._attachments.put(round_ % RESERVED_PLACES, kept.values(), kept.data)
+        self._undo = self._undo[1 - RESERVED_PLACES :]
+        self._undo += (self._keep.for_undoing(kept),)
+        place = (self._place_of_large + 1 if owed and kept.left_out else round_) % RESERVED_PLACES
+        self._place_of_large = place if new else self._place_of_large
+        self._attachments.put(place, kept.values(), kept.data)
+
+    def round_closed(self, *, trained: Iterable[PeerId], late: Iterable[PeerId]) -> None:
+        """Takes the members whose work is in that round, and those that were late for it."""
+        self._late = frozenset(late)
+        for peer in trained:
+            if self._owed.get(peer):
+                self._owed[peer] -= 1
 
     def drop_work(self, round_: int) -> None:
         """Has the objects loaded again after an outage, which has dropped this island's steps from
         `round_` on. If the job has waited, its own snapshot of that round is the job's."""
-        own = [kept for kept in self._captured if kept.round <= round_]
+        own = [kept for kept in self._undo if kept.round <= round_]
         self._latest = own[-1] if own else self._latest
         self._missing, self._is_second_try, self._captured = self._keep.names, False, ()
-        self._members, self._comparisons = frozenset(), 0
+        self._members, self._comparisons, self._undo = frozenset(), 0, ()
+        self._owed, self._place_of_large, self._late = {}, 0, frozenset()
         for place in range(RESERVED_PLACES):
             self._attachments.clear(place)
 
@@ -132,6 +166,13 @@ class KeptSync:
 
     # --- internals --------------------------------------------------------------------------------
 
+    def _serve_small(self, round_: int) -> None:
+        """Serves the small objects while the large ones are missing. Their source may be lost."""
+        if self._missing and self._is_second_try:
+            kept = self._keep.capture(round_, self._session.island, large=False)
+            values = kept.values() | {_LACKS_LARGE: True}
+            self._attachments.put(round_ % RESERVED_PLACES, values, kept.data)
+
     def _load_from_job(self, round_: int) -> None:
         kept = self._fetch_agreed(round_)
         still_missing: tuple[str, ...] = ()
@@ -147,7 +188,8 @@ class KeptSync:
             self._session.sibling.once(load)
             logger.info("round %d: copied the objects in keep= from %s", round_, kept.island)
             still_missing = tuple(name for name in self._missing if name in kept.left_out)
-        if still_missing and self._is_second_try:
+        is_early = kept is not None and kept.round < round_ and bool(self._late & {*self._others()})
+        if still_missing and self._is_second_try and not is_early:
             logger.warning(
                 "keep: no other island supplied %s, so it starts fresh here",
                 ", ".join(still_missing),
@@ -184,12 +226,15 @@ class KeptSync:
         return len(set(digests)) == 1
 
     def _wait_for(self, round_: int) -> KeptSnapshot | None:
-        """Waits for a member's snapshot of this round or a later one. Returns None on timeout."""
+        """Waits for a member's snapshot of this round or a later one. Returns None on timeout, or
+        if all members are late: they may not begin a round before this island's next op."""
         activity = self._session.collectives.activity
         began, began_stall = time.monotonic(), activity.clock()
         serving: set[PeerId] = set()
 
         def is_wanted(holder: PeerId, values: dict[str, Any]) -> bool:
+            if self._is_second_try and values.get(_LACKS_LARGE):
+                return False
             serving.add(holder)
             return bool(values["round"] >= round_)
 
@@ -204,6 +249,8 @@ class KeptSync:
                         fetched = self._fetch(holder, expected, wanted) or fetched
                 if fetched is not None:
                     return fetched
+            if self._late.issuperset(others):
+                break
             if activity.clock() > began_stall + self._session.settings.op_timeout_s:
                 break
             if serving.isdisjoint(others) and time.monotonic() > began + _UNSERVED_TIMEOUT_S:

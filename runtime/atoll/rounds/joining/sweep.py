@@ -46,8 +46,8 @@ _MOST_LEGS, _SHORTEST_LEG_S = 16, 0.5
 """The line idles for some round trips between legs. With 16, older versions add f / 32."""
 _MOST_SETBACKS = 3
 """After this many legs in a row without a gain, the way that they took is given up."""
-_LEAST_SAVED_BYTES = 2 << 20
-"""A checkpoint must save this much, or it is not worth listing."""
+_LEAST_SAVED_BYTES = 256 << 10
+"""A checkpoint must save this much, or it is not worth listing. That is 0.2 s at 10 Mbit/s."""
 _POLL_INTERVAL_S = 0.02
 
 

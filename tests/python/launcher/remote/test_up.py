@@ -455,6 +455,7 @@ def test_a_killed_host_stays_out_of_the_continued_run_until_it_is_restarted(laun
     first.wait_for("gave_up", island="palm")
     order("stop")
     first.end()
+    (tmp_path / "events").unlink()
     second = launch("up", str(path))
     second.wait_for("joined", island="reef")
     assert "atoll restart palm" in second.ever("gave_up", island="palm")["reason"]
