@@ -117,8 +117,9 @@ def test_a_joiner_without_the_state_does_not_outlast_the_jobs_end(is_member):
         bench.all_installed("ab", 2)
     bench.send("a", Leave(reason=Departure.FINISHED))
     assert isinstance(bench.last("b"), StopNotice)
-    bench.all_fenced("a", 1 + is_member)
-    bench.all_installed("a", 2 + is_member)
+    for epoch in (2, 3) if is_member else (1,):  # An abort comes first if it was a member.
+        bench.all_fenced("a", epoch)
+        bench.all_installed("a", epoch + 1)
     assert bench.status().complete
 
 
