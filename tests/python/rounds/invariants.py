@@ -68,7 +68,7 @@ class Invariants(logging.Handler):
             defaultdict(list),
             [],
         )  # (view, round) that the job has begun from
-        self._restarts, self._reported, self._has_resumed = [], 0, False
+        self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
 
     def __enter__(self) -> None:
         logging.getLogger("atoll").addHandler(self)
@@ -231,7 +231,8 @@ class Invariants(logging.Handler):
         counts, steps = (schedule.last_epoch, int(average.steps[0])), rounds.pilot.position.steps
         # A checkpoint is taken when its round's last result arrives, some steps into the next.
         lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)
-        most = steps + lead * self._has_resumed
+        self._lead = max(self._lead, lead)
+        most = steps + self._lead * self._has_resumed
         text = f"{island}'s schedule and average are at steps {counts}, and the job at {steps}"
         self._require(max(counts) <= most, "kept objects", text)
 

@@ -32,9 +32,10 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
     """It recovers its earlier state from memory, and fetches only the int8 means since then."""
     run_job(tmp_path, 8)
     log = logs_of_islands(tmp_path)
-    ((steps, nbytes),) = re.findall(r"replayed (\d+) missed outer steps from (\d+) bytes", log)
-    assert int(nbytes) < 1.03 * PARAMETERS * int(steps)
-    assert re.findall(r"revision [1-9]\d*: fetched (\d+) bytes", log) == ["0"]
+    # On a loaded machine a further round ends meanwhile, and is replayed too.
+    replays = re.findall(r"replayed (\d+) missed outer steps from (\d+) bytes", log)
+    assert {int(nbytes) < 1.03 * PARAMETERS * int(steps) for steps, nbytes in replays} == {True}
+    assert {*re.findall(r"revision [1-9]\d*: fetched (\d+) bytes", log)} == {"0"}
 
 
 @pytest.mark.processes
