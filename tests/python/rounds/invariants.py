@@ -69,6 +69,7 @@ class Invariants(logging.Handler):
             [],
         )  # (view, round) that the job has begun from
         self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
+        self._first_steps = Counter()  # the job's steps before each round
 
     def __enter__(self) -> None:
         logging.getLogger("atoll").addHandler(self)
@@ -192,6 +193,7 @@ class Invariants(logging.Handler):
     def _check_nothing_undone(self, shared) -> None:
         to, self.rolled_back_to = self.rolled_back_to, None
         self.round = shared.round
+        self._first_steps.clear()
         self._has_resumed |= shared.beginning is not None
         self._beginnings.append((shared.session.view.epoch, shared.round))
         if to is not None:
@@ -232,7 +234,10 @@ class Invariants(logging.Handler):
         # A checkpoint is taken when its round's last result arrives, some steps into the next.
         lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)
         self._lead = max(self._lead, lead)
-        most = steps + self._lead * self._has_resumed
+        # After a short share, a joiner's own count lags behind the objects that it has copied.
+        in_round, running = rounds.tally.steps_in_round, rounds.running
+        self._first_steps[running] = max(self._first_steps[running], steps - in_round)
+        most = self._first_steps[running] + in_round + self._lead * self._has_resumed
         text = f"{island}'s schedule and average are at steps {counts}, and the job at {steps}"
         self._require(max(counts) <= most, "kept objects", text)
 
