@@ -368,7 +368,8 @@ def _assumed(answer: Answer) -> Mapping[str, str]:
         f"{100 * found.auto.compute_utilization:.0f} % of the time. They {doing} ({settings})"
     )
     assumed = {**answer.question.assumed, "method": method}
-    if (places := len(set(answer.question.request.network.site))) < answer.sites:
+    # --link describes its islands as a single site.
+    if 1 < (places := len(set(answer.question.request.network.site))) < answer.sites:
         assumed["islands"] = (
             f"each of the {answer.sites:,} counts as a site here, though --links has {places:,}"
         )

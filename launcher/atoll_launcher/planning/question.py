@@ -407,7 +407,8 @@ def _line(options: Mapping[str, Any]) -> dict[str, str]:
 
 def _describe_model(shape: Shape, step: Step) -> str:
     trained = round(step.trained_share * shape.params)
-    parts = [f"{format_count(shape.params)} parameters in {shape.layers} layers"]
+    layers = "1 layer" if shape.layers == 1 else f"{shape.layers} layers"
+    parts = [f"{format_count(shape.params)} parameters in {layers}"]
     if shape.idle_params:
         parts.append(f"{format_count(shape.params - shape.idle_params)} of them active")
     if trained < shape.params:

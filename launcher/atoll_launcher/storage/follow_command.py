@@ -17,7 +17,7 @@ from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating.commands import locate_job
 from atoll_launcher.planning.units import parse_duration
-from atoll_launcher.trust.commands import TLS, TOKEN_FILE, token_of
+from atoll_launcher.trust.commands import TLS, TOKEN_FILE, command_settings, token_of
 from atoll_launcher.watch.plain import scaled_bytes
 
 if TYPE_CHECKING:
@@ -81,7 +81,6 @@ def follow(
     **options: Any,
 ) -> int:
     """Keep a Hugging Face folder at a running job's newest model, without taking part in it."""
-    from atoll.config import session_settings
     from atoll_launcher.settings import option_variables
 
     every_s = 0.0 if every.strip() == "0" else parse_duration("--every", every)
@@ -89,9 +88,9 @@ def follow(
     if (token := token_of(token, token_file)) is not None:
         from atoll_launcher.trust.enroll import enroll
 
-        _, tls = enroll(token, island="", folder=tls or session_settings({}).tls_dir)
+        _, tls = enroll(token, island="", folder=tls or command_settings().tls_dir)
     address, identity = locate_job(address, tls)
-    settings = session_settings({"coordinator": address})
+    settings = command_settings(coordinator=address)
     from atoll.follower.folder import Folder
     from atoll.follower.versions import Follower
 

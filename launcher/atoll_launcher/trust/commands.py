@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from atoll_launcher import exit_codes
+
+if TYPE_CHECKING:
+    from atoll.config import SessionSettings
 
 TLS = click.option(
     "--tls", type=Path, metavar="DIR", help="Folder of your certificate, if the job asks for one."
@@ -17,11 +21,19 @@ TLS = click.option(
 
 def identity(folder: Path | None) -> Any:
     """Loads the identity from --tls, or else from the ATOLL_TLS_* variables."""
-    from atoll.config import session_settings
     from atoll.session.client import identity_of
     from atoll.trust.identity import Identity
 
-    return identity_of(session_settings({})) if folder is None else Identity.in_folder(folder)
+    return identity_of(command_settings()) if folder is None else Identity.in_folder(folder)
+
+
+def command_settings(**overrides: object) -> SessionSettings:
+    """Loads a session's settings for a command. It reads ATOLL_TOKEN itself, if at all, so that
+    variable gets no warning."""
+    from atoll.config import session_settings
+
+    env = {name: value for name, value in os.environ.items() if name != "ATOLL_TOKEN"}
+    return session_settings(overrides, env=env)
 
 
 TOKEN_FILE = click.option(

@@ -26,7 +26,7 @@ from atoll.errors import ConfigError
 from atoll.session.client import make_client
 from atoll_launcher.islands.run import threads_of
 from atoll_launcher.settings import RunSettings, advertise_variables
-from atoll_launcher.trust.commands import token_of
+from atoll_launcher.trust.commands import command_settings, token_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,6 +159,14 @@ def test_unknown_variables_name_the_nearest():
 def test_a_word_of_the_same_meaning_beats_one_of_similar_letters(typed, meant):
     (warning,) = unknown_variables({f"ATOLL_{typed}": "x"}, variables(SessionSettings))
     assert f"did you mean 'ATOLL_{meant}'?" in warning
+
+
+def test_a_command_knows_the_variable_of_a_token(caplog, monkeypatch):
+    monkeypatch.setenv("ATOLL_TOKEN", "atoll2.secret")
+    monkeypatch.setenv("ATOLL_SILENSE_S", "9")
+    assert command_settings(coordinator="a:1").coordinator == "a:1"
+    assert "ATOLL_SILENSE_S is not known" in caplog.text
+    assert "ATOLL_TOKEN" not in caplog.text
 
 
 def test_session_settings(caplog):

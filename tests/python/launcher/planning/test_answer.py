@@ -189,6 +189,8 @@ def test_the_answer_says_that_it_counts_a_files_islands_as_sites(run_cli, tmp_pa
     run = f"--model 3B --gpus 8xH100 --tokens 60B --links {tmp_path / 'sites.toml'}"
     said = " ".join(run_cli("plan", *run.split())[1].split())
     assert "each of the 3 counts as a site here, though --links has 2" in said
+    run = "--model 3B --gpus 8xH100 --tokens 60B --sites 3 --link 500mbit"
+    assert "--links" not in run_cli("plan", *run.split())[1]
 
 
 def test_unequal_sites_get_one_answer_by_speeds_and_by_a_file(ask, run_cli, tmp_path):
