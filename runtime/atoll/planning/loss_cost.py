@@ -28,10 +28,10 @@ AUTO_ROWS = (
     Row(4, 10, 0.0, 0.023),
     Row(4, 30, 0.020, 0.040),
     Row(4, 100, 0.058, 0.077),
-    Row(8, 30, 0.037, 0.068),
+    Row(8, 30, 0.039, 0.083),
 )
-"""For four islands and 30 steps, the high is the ladder's `width-128`, and the low the first of
-`_PUBLISHED`. The other rows are from the studies `lines` and `small` with releases 0.2 and 0.3.
+"""At 30 steps the high is the ladder's, and the low is the first model's of `_PUBLISHED`. The other
+rows are from the studies `lines` and `small` with releases 0.2 and 0.3.
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
 STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 459_392
 
