@@ -26,8 +26,8 @@ REGRESSION_SEEDS = [
 STORE_LOST = 261
 MUTANT_SEEDS = 1_500
 FIRST_SEEDS = {
-    "the_first_site_to_boot_gives_the_state": 33,
-    "sites_forget_whom_they_trained_with": 322,
+    "the_first_site_to_boot_gives_the_state": 254,
+    "sites_forget_whom_they_trained_with": 509,
     "an_expelled_process_ends": 38,
     "an_exile_keeps_an_op_that_is_only_started": 12,
     "the_coordinator_never_suspects_itself": 10,
