@@ -25,7 +25,8 @@ import signal
 import statistics
 import sys
 import tempfile
-from dataclasses import asdict, dataclass
+import time
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,7 @@ class Run:
     most_steps: int
     is_damped: bool = False
     kill_every: int = 0
+    sleep_s: float = 0.0
 
 
 def tiny_task() -> tuple[Any, Any, list[dict[str, str]], dict[str, Any]]:
@@ -135,6 +137,7 @@ def train(folder: Path, run: Run) -> None:
 
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             step, kill = state.global_step, state.global_step // (kill_every or math.inf)
+            time.sleep(run.sleep_s)
             mark = folder / f"kill-{kill}"
             if 0 < kill <= KILLS and island == 1 + kill % (ISLANDS - 1) and not mark.exists():
                 mark.touch()
@@ -231,6 +234,7 @@ def main() -> None:
     parser.add_argument("--task", choices=TASKS, default="tiny")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--lr", type=float, nargs="+", help="in place of the task's")
+    parser.add_argument("--sleep-s", type=float, default=0, help="lengthens each step with kills")
     parser.add_argument("--train", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.train:
@@ -249,6 +253,7 @@ def main() -> None:
         plain = steps[case.removesuffix("+kills")][-1] if case.endswith("+kills") else 0
         kill_every = math.ceil(min(plain, task.most_steps) / KILLS)
         run = Run(args.task, case, seed, lr, task.most_steps, kill_every=kill_every)
+        run = replace(run, sleep_s=args.sleep_s if kill_every else 0)
         steps.setdefault(case, []).append(measure(run))
     for case, own in steps.items():
         base = case.removesuffix("+kills") if case.endswith("+kills") else "site"
