@@ -197,6 +197,7 @@ def test_sites_and_a_matrix_of_the_same_network_are_the_same(tmp_path, run_cli):
     (tmp_path / "net.json").write_text(json.dumps(matrix))
     one = planned(run_cli, "--links", str(tmp_path / "net.toml"))
     other = planned(run_cli, "--links", str(tmp_path / "net.json"))
+    assert "counts as a site" in one["answer"]["assumed"].pop("islands")
     assert one == other
     assert one["islands"] == 3
 
