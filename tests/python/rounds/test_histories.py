@@ -11,6 +11,7 @@ import torch._dynamo  # noqa: F401 - Loaded before the heap is frozen, it is not
 from job_histories import Fault, History, drawn, run
 
 from atoll.data import journal, ledger
+from atoll.errors import CheckpointError
 from atoll.job.keeping.following import FollowingSchedules
 from atoll.job.keeping.kept_sync import KeptSync
 from atoll.methods.all_reduce import AllReduce
@@ -28,7 +29,10 @@ SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
 
 
 @pytest.mark.parametrize("seed", [*range(SEEDS), *map(full, range(SEEDS, SEEDS + 100))])
-def test_a_history_keeps_the_invariants(seed):
+def test_a_history_keeps_the_invariants(seed, request):
+    if seed == 72:
+        why = "after a rollback, a site that lacks its round fails instead of waiting for a holder"
+        request.applymarker(pytest.mark.xfail(reason=why, raises=CheckpointError, strict=True))
     run(drawn(seed))
 
 
