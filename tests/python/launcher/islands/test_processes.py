@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import select
 import signal
 import subprocess
@@ -139,7 +140,10 @@ def test_a_failing_script_is_given_up_and_makes_exit_code_5(script, join):
     code, _, err = launcher.end()
     assert code == 5
     # The coordinator is shared, so the line also counts the islands of earlier tests.
-    assert "failed; 1 of 2 islands finished" in err or "islands finished (1 here, " in err
+    found = re.search(r"failed; (\d+) of (\d+) islands finished(?: \(1 here, (\d+) else)?", err)
+    assert found, err
+    elsewhere = int(found[3] or 0)
+    assert (int(found[1]), int(found[2])) == (1 + elsewhere, 2 + elsewhere)
 
 
 @pytest.mark.sampled("15-0")
