@@ -1,4 +1,4 @@
-"""What a journal records of a round. Pure."""
+"""Defines the entry that a journal writes for each round. Pure."""
 
 from __future__ import annotations
 

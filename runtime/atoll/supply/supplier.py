@@ -28,7 +28,7 @@ _running: dict[Supplier, tuple[threading.Thread, int]] = {}  # with their proces
 
 
 class Supplier(Stock):
-    """What a session knows of followers. `serving` does the work, in `atoll-supply`."""
+    """Connects a session to its followers. The thread `atoll-supply` runs `serving` for them."""
 
     def __init__(
         self,
