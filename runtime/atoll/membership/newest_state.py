@@ -55,6 +55,14 @@ def expect(state: State, islands: Iterable[str], stored: int = 0) -> None:
                 state.job.coming[name] = stored
 
 
+def on_rollback(state: State, number: int, to: int) -> None:
+    """Forgets the later checkpoints. The members will come back with round `to`, which an island
+    that was away or has just joined may lack."""
+    job = state.job
+    job.stored, job.ahead = {}, {}
+    job.coming |= {island.name: number << 32 | to for island in state.member_islands()}
+
+
 def give_up(state: State, event: WaitGivenUp) -> None:
     """Lets the next first view form without waiting."""
     if (wait := state.job.wait) is not None:

@@ -45,7 +45,7 @@ def steer(state: State, order: Order) -> None:
 def _end_all_islands(state: State, order: Order) -> None:
     """Leaves no holder of the state, so that the next view begins from a checkpoint."""
     state.publish("steered", str(order), round=order.values["to"])
-    state.job.stored, state.job.ahead = {}, {}
+    newest_state.on_rollback(state, int(order.unix_s), order.values["to"])
     state.job.awaited = frozenset(island.name for island in state.member_islands())
     state.expel_all(Departure.STOPPED, f"the job goes back to round {order.values['to']}")
 

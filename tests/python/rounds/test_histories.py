@@ -29,10 +29,7 @@ SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
 
 
 @pytest.mark.parametrize("seed", [*range(SEEDS), *map(full, range(SEEDS, SEEDS + 100))])
-def test_a_history_keeps_the_invariants(seed, request):
-    if seed == 72:
-        why = "after a rollback, a site that lacks its round fails instead of waiting for a holder"
-        request.applymarker(pytest.mark.xfail(reason=why, raises=CheckpointError, strict=True))
+def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 
 
@@ -43,6 +40,14 @@ def test_a_seed_replays_its_history():
         return [words for words in lines if "commits" in str(words) or "enters" in str(words)]
 
     assert story() == story() != []
+
+
+def test_after_a_rollback_the_job_waits_for_a_site_that_has_its_round(monkeypatch):
+    history = drawn(72)  # One island was cut off before that round, and another has just joined.
+    run(history)
+    monkeypatch.setattr("atoll.membership.newest_state.on_rollback", lambda *_: None)
+    with pytest.raises(CheckpointError, match="rolled back to round 3, which is not in"):
+        run(history)
 
 
 def keeps_the_last_mean(patch):
