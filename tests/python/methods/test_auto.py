@@ -95,6 +95,16 @@ def test_fragments_fill_the_line_and_arrive_soon(cost, fragments, chosen):
     assert 0 == rounds[0]["outer_momentum"] < middle["outer_momentum"] <= 0.8
 
 
+@pytest.mark.parametrize(("cost", "fragments"), [(8, 32), (12, 32), (16, 32), (8, 16), (30, 16)])
+def test_the_delay_covers_all_fragments_that_leave_after_one_step(cost, fragments):
+    now = recipe.Situation(
+        islands=4, step=10**4, total_steps=10**5, exchange_steps=cost, largest=1 / fragments
+    )
+    chosen = recipe.choose(now, {})
+    together = max(Counter(offsets(fragments, chosen["sync_every"])).values())
+    assert chosen["delay_steps"] >= 1.15 * together * cost / fragments + 0.25
+
+
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(st.floats(0.1, 100), st.sampled_from([1, 4, 8, 16, 32]))
 def test_on_a_steady_line_the_loop_hardly_waits(cost, fragments):
