@@ -168,7 +168,9 @@ def _round_sums(event: pb.JobEvent, status: pb.StatusReply) -> Mapping[str, Valu
     members = [peer for peer in status.peers if peer.info.id in set(status.members)]
     reports = [peer.report for peer in members]
     done = [p for p in members if p.report.round == event.round and p.report.contributed]
+    rewards = [report.reward for report in reports if report.HasField("reward")]
     return {
+        **({"reward": sum(rewards) / len(rewards)} if rewards else {}),
         "islands": len({peer.info.island for peer in members}),
         "contributed": sorted({peer.info.island for peer in done}),
         "tokens_per_s": sum(report.tokens_per_s for report in reports),

@@ -206,6 +206,8 @@ def _members_line(members: Sequence[str]) -> str | None:
 
 def _round_line(event: Event) -> str:
     parts = [f"round {event.integer('round')}", f"loss {decimal(event.number('loss'), 3)}"]
+    if "reward" in event.fields:  # The loss of a policy gradient says nothing about its progress.
+        parts.append(f"reward {decimal(event.number('reward'), 3)}")
     if "islands" not in event.fields:  # An old round has no reports to sum up.
         return "  ".join(parts)
     parts += [

@@ -45,6 +45,13 @@ def test_a_round_is_completed_by_the_members_reports():
     }
 
 
+def test_a_round_has_the_mean_reward_of_the_members_that_report_one():
+    peers = [peer(0, round=5, reward=0.0), peer(1, round=5, reward=0.5), peer(2, round=5)]
+    status = pb.StatusReply(peers=peers, members=[p.info.id for p in peers])
+    event = job_event(pb.JobEvent(kind="round", round=5, loss=-0.01), status)
+    assert plain_line(event).startswith("round 5  loss -0.010  reward 0.250  3 islands")
+
+
 def test_current_reports_are_not_applied_to_old_rounds():
     status = pb.StatusReply(epoch=4, round=9, peers=[peer(0, round=9, tokens_per_s=100)])
     status.members.append(status.peers[0].info.id)
