@@ -235,9 +235,10 @@ class Checkpointer:
             )
             return error_text(error)
         del request
+        megabytes = written.manifest.nbytes / 1e6
         text = (
             f"{store.description} of {self.counts} {round_}: "
-            f"{written.manifest.nbytes / 1e6:.1f} MB in {written.seconds:.2f} s, "
+            f"{megabytes:.{1 if megabytes >= 0.1 else 3}f} MB in {written.seconds:.2f} s, "
             f"{store.url}/{written.name}"
         )
         logger.info("%s", text)
