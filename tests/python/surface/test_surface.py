@@ -1,6 +1,6 @@
 """What a release made public goes on working, and the manual uses nothing else.
 
-0.1.txt is the record of commit f99687f, and 0.2.txt that of b5d6a1a.
+0.1.txt is the record of commit f99687f, 0.2.txt that of b5d6a1a, and 0.3.txt that of c62f2c3.
 """
 
 import importlib
