@@ -26,7 +26,7 @@ from atoll_launcher.watch.table import plain_console
 MEMORY = re.compile(r"(?<![a-wyz\d.])(\d{1,6}(?:\.\d+)?) *([gt])(?:i?b)?(?![a-z\d])", re.ASCII)
 _TIMES = "x*\u00d7"
 _COUNTED = re.compile(
-    rf"(?:(\d{{1,5}}) *[{_TIMES}] *(?=\d+ *[{_TIMES} ] *\S))?"
+    rf"(?:(\d{{1,5}}) *[{_TIMES}] *(?=(?:\d+ *[{_TIMES}]|\d{{1,3}} ) *\S))?"
     rf"(\d{{1,5}})(?: *[{_TIMES}] *| +(?![gt]i?b?\b)|(?=[abhlv]\d))(.+)",
     re.ASCII,
 )
@@ -238,13 +238,14 @@ def _verdict(job: Job, choice: MethodChoice, node: Node, step: Step) -> str:
     half, gpus = -(-step.tokens // 2), replace(node, host_bytes=math.inf)
     remedies = {
         "FSDP2 (no --ddp)": replace(step, is_sharded=True),
-        f"--tokens {half}": replace(step, tokens=half),
+        f"--pass-tokens {half}": replace(step, tokens=half),
         "--recompute": replace(step, recomputes=True),
     }
     good = [name for name, other in remedies.items() if fit(job, choice, gpus, other).fits]
+    for tokens in (step.tokens >> shift for shift in range(1, step.tokens.bit_length())):
+        if not good and fit(job, choice, gpus, replace(step, tokens=tokens, recomputes=True)).fits:
+            good = [f"--recompute and --pass-tokens {tokens}"]
     advice = f"it fits with {' or '.join(good)}" if good else "take more or larger GPUs"
-    if not good and fit(job, choice, gpus, replace(step, tokens=1)).fits:
-        advice = "take fewer --tokens"
     return f"does not fit: each GPU lacks {gib(found.gpu_bytes - node.usable_bytes)}; {advice}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -20,6 +21,9 @@ _NUMBERS = {
     **{"(?:a )?hundred": 100, "half a(?= [mb]illion| trillion)": 0.5},
     **{"an?(?= [mb]illion| trillion| gig)": 1},
 }
+_THOUSANDS = re.compile(r"(?<![\w.,])[1-9]\d{0,2}([. ])(?:\d{3}\1)*000\b")  # 50.000, 1 500 000
+_UNITS = ("tokens", "parameters", "params", "model", "epochs", "machines", "servers", "examples")
+"""Words that are still recognized after a number if they have a typo."""
 
 
 class Reading:
@@ -27,10 +31,13 @@ class Reading:
     phrases that were understood but change nothing."""
 
     def __init__(self, text: str, options: Mapping[str, Any]) -> None:
-        text = " ".join(text.replace("\u00d7", "x").replace("\u2019", "'").split())
         text = re.sub(r"[~\u2248]|(?<=\w)\u2014", " ", text).replace("*", "x")
+        text = " ".join(text.replace("\u00d7", "x").replace("\u2019", "'").split())
         for word, number in _NUMBERS.items():
             text = re.sub(rf"(?<![\w/.-]){word}(?![\w/])", str(number), text, flags=re.IGNORECASE)
+        text = _THOUSANDS.sub(lambda match: re.sub(r"\D", "", match[0]), text)
+        text = re.sub(r"(?<![\w.,])(\d\d?),(?=\d\d? ?[KMBGTkmbgt])", r"\1.", text)  # 1,5B
+        text = re.sub(r"(?<![\w.])(\d[\d.,]* ?[KMBTkmbt]? )([a-z]{5,11})\b", _spelled, text)
         self.whole = self.text = re.sub(r"(?<=\d)-(?=[mb]illion|trillion)", " ", text)
         self.found: dict[str, Any] = {}
         self.unused: list[str] = []
@@ -60,3 +67,12 @@ class Reading:
     def mentions(self, pattern: str) -> bool:
         """Returns whether the question has such a word, taken or not."""
         return bool(re.search(rf"(?<![a-z])(?:{pattern})(?![a-z])", self.whole, re.IGNORECASE))
+
+    def ignore(self, *patterns: str) -> None:
+        """Takes these phrases, and lists them as not used."""
+        self.unused += [match[0].rstrip("?.,") for one in patterns for match in self.take(one)]
+
+
+def _spelled(match: re.Match[str]) -> str:
+    near = difflib.get_close_matches(match[2], _UNITS, n=1, cutoff=0.8)
+    return match[1] + near[0] if near and match[2] not in near[0] else match[0]

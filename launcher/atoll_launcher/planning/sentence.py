@@ -28,10 +28,20 @@ _LENGTH = r"(?:seq(?:uence)?[ _-]?len(?:gth)?|context(?: length| window| size)?|
 _PLAIN = (
     rf"\$ ?{NUMBER}\S*(?: (?:per|an|a|/) ?(?:gpu[ -])?(?:hour|hr|h))?",
     rf"{NUMBER} ?(?:hours?|hrs?|h|days?|weeks?|months?|minutes?|mins?|dollars|euros|km|miles)",
-    r"\d+ layers|(?:lr|learning rate)(?: of |[ =:]+)[\d.]+(?:e-\d+)?",
+    rf"[\u20ac\u00a3] ?{NUMBER}\S*|{NUMBER} ?(?:[$\u20ac\u00a3]|usd|eur)\S*",
+    r"\d+ (?:layers|experts|heads|(?:cpu )?cores|generations|rollouts|completions)|top-\d+",
+    rf"(?:lr|learning rate|dropout|weight decay){_IS}[\d.]+(?:e-\d+)?",
     r"(?:bf|fp)(?:8|16|32)|fsdp2|zero[ -]?[123]|stage [123]|8[ -]?bit adamw?",
 )
 """Prices, deadlines and the like, which change no figure of the plan."""
+_ACCUMULATION = r"(?:grad(?:ient)?[ _])?accum\w*"
+_NOT_THE_RUN = (
+    rf"{SIZE} tok(?:en)?s?(?:/| per | a )s(?:ec(?:ond)?)?(?:/gpu)?",
+    rf"(?:{_ACCUMULATION}|warm-?up(?:[ _]steps)?|h(?==)){_IS}{SIZE}(?: steps)?",
+    rf"every {SIZE} (?:\w+ )?(?:steps|iterations)",
+    rf"{SIZE} (?:{_ACCUMULATION}|warm-?up|inner|local)(?: steps)?",
+)
+"""Tokens and steps that do not give the run's length."""
 _STRAY_UNIT = re.compile(r"[kmbgt]|[kmgt]i?(?:bits?(?:/s)?|bps|b/s)|ms", re.IGNORECASE)
 _WITHOUT_TOKENS = (
     r"grpo|ppo|rlhf|rl|reinforcement|resnet\S*|vit|diffusion|sdxl|images|whisper|yolo\S*"
@@ -56,13 +66,13 @@ def with_sentence(options: Mapping[str, Any], words: Sequence[str]) -> dict[str,
     for model in (*paths, *named):
         reading.keep("model", model)
     _read_speed(reading)
+    reading.ignore(*_NOT_THE_RUN)
     read_link(reading)
     _read_model_name(reading)
     _read_run(reading)
     _read_adapter(reading)
     host = reading.values(rf"({NUMBER} ?[gt]i?b) (?:of )?(?:system |host |cpu )?ram")
-    for pattern in _PLAIN:
-        reading.unused += [match[0].rstrip("?.,") for match in reading.take(pattern)]
+    reading.ignore(*_PLAIN)
     read_sites(reading)
     if host and reading.found.get("gpus"):
         reading.found["gpus"] += f",{host[0].replace(' ', '')}"
@@ -75,7 +85,7 @@ def _read_speed(reading: Reading) -> None:
     a_step = r"(?:/| per | an? )(?:step|it|iter|iteration)"
     for seconds in reading.values(
         rf"({NUMBER}) ?(?:s|secs?|seconds?){a_step}",
-        rf"step(?: time| takes|s take){_IS}({NUMBER}) ?(?:s|secs?|seconds?)",
+        rf"step(?: time| takes|s take)?{_IS}({NUMBER}) ?(?:s|secs?|seconds?)",
     ):
         reading.keep("step_s", _decimal(seconds))
     for milliseconds in reading.values(rf"({NUMBER}) ?ms{a_step}"):
@@ -92,22 +102,31 @@ def _read_speed(reading: Reading) -> None:
 
 def _read_model_name(reading: Reading) -> None:
     """Finds a name such as "Llama 3.1 8B" or "Qwen3-30B-A3B", which says enough without the hub."""
+    active = reading.values(
+        rf"({SIZE})(?: param(?:eter)?s?)? (?:are |of them )?activ(?:e|ated)(?: param(?:eter)?s?)?"
+    )
+    sizes = []
     size = r"(?:\dx)?\d+(?:\.\d+)? ?[bm](?:[ -]a\d+(?:\.\d+)?b)?"
     version = r"[\w.]*?(?:[ -](?:v?\d(?:\.\d)?|r1|[a-z]+)){0,3}?"
-    name = rf"(?:{_FAMILIES}){version}[ -]?\(?{size}(?:-\w+)*\)?"
+    name = rf"(?:{_FAMILIES}){version}[ -]?\(?({size})(?:-\w+)*\)?"
     for match in reading.take(rf"{name}(?! tokens)|(?=\S+[ -]a\d){size}"):
         text = re.sub(r"(?<=\d) (?=[bm]\b)", "", match[0], flags=re.IGNORECASE).replace(" ", "-")
-        reading.keep("model", size_in_name(text) or _ask_for_experts(match[0]))
+        known = size_in_name(text)
+        if active and "-A" not in (known or "") and is_count(match[1] or ""):
+            sizes.append(match[1])
+        else:
+            reading.keep("model", known or _ask_for_experts(match[0]))
     reading.take(
         rf"(?:{_FAMILIES})(?: v?\d(?:\.\d)?(?! ?x| (?:sites|nodes))|-\d(?:\.\d)?(?=[ -]\w))"
     )
-    active = reading.values(rf"({SIZE})(?: param(?:eter)?s?)? (?:are |of them )?activ\w+")
     trained = reading.values(rf"({SIZE}) (?:trainable|trained|adapter)(?: param(?:eter)?s?)?")
     for count in trained:
         reading.keep("trained", count)
-    sizes = reading.values(
+    sizes += reading.values(
         rf"({SIZE})[ -]?(?:total )?(?:param(?:eter)?s?|(?<=\D.)(?:model|moe|llm))"
     )
+    if active and not sizes:
+        sizes = reading.values(rf"({NUMBER} ?[bt]) (?:in )?total(?! tokens)")
     if active and not sizes and reading.get("model") is None:
         sizes = reading.values(rf"({NUMBER} ?[bt])(?![ -]?tokens?)")
     for text in sizes:
@@ -132,11 +151,18 @@ def _read_run(reading: Reading) -> None:
         rf"({SIZE})(?:[ -]tokens?)?[ -](?:{_LENGTH}|sequences? length)",
         rf"({SIZE})-token sequences",
     )
-    batch = rf"(?:global |total |effective )?batch(?:[ _]size)?{_IS}"
-    reading.unused += [
-        m[0] for m in reading.take(rf"(?:micro[ -]?|per[ -](?:device|gpu) ){batch}\d+")
-    ]
-    sequences = reading.take(rf"{batch}(\d+) (?:sequences|samples)(?: of ({SIZE})(?: tokens)?)?")
+    batch = rf"(?:global |total |effective )?(?:batch(?:[ _]size)?|g?bsz?){_IS}"
+    reading.ignore(
+        rf"(?:micro[ _-]?|per[ _-](?:device|gpu)[ _](?:train_)?){batch}\d+",
+        rf"{batch}{SIZE}(?: tokens| sequences)?(?: per | a |/)(?:gpu|device|card|node|site)",
+    )
+    if reading.mentions(_ACCUMULATION) and not reading.mentions("global|effective|total batch"):
+        reading.ignore(rf"{batch}\d+")
+    if share := reading.values(rf"({SIZE} tokens (?:per|at each|on each) (?:site|node))"):
+        raise MisuseError(f"how many tokens has the whole run? Give that instead of {share[0]!r}")
+    in_sequences = rf"(\d+) (?:sequences|samples)(?: (?:of|x) ({SIZE})(?: tokens)?)?"
+    sequences = reading.take(batch + in_sequences)
+    sequences += reading.take(rf"{in_sequences} (?:per|a) (?:step|batch)")
     batches = reading.values(
         rf"{batch}({SIZE}(?: ?x ?{SIZE})?)(?: tokens)?",
         rf"({SIZE})[ -]tokens? (?:(?:global )?batch(?:es)?|(?:per|a) (?:step|batch))",
@@ -146,10 +172,15 @@ def _read_run(reading: Reading) -> None:
     rows = reading.values(rf"({SIZE}) (?:[a-z&-]+ )??{_ROWS}")
     epochs = reading.values(rf"({NUMBER}) (?:epochs?|pass(?:es)?)")
     totals = reading.values(rf"({SIZE})[ -]?(?:[a-z]+ )??tok(?:en)?s?")
+    has_no_tokens = reading.mentions(_WITHOUT_TOKENS)
+    may_have_length = rows or has_no_tokens or len(totals) > 1
+    each = [text for text in totals if may_have_length and _count(text) <= 1 << 17]
+    totals = [text for text in totals if text not in each]
+    lengths = lengths or each[:1]
+    if has_no_tokens and not (totals or batches):
+        reading.unused += [f"{n} examples" for n in rows] + [f"{n} tokens" for n in lengths]
+        rows = lengths = []
     if rows:
-        each = [text for text in totals if _count(text) <= 1 << 17]
-        totals = [text for text in totals if text not in each]
-        lengths = lengths or each[:1]
         if not totals and not lengths:
             raise MisuseError(f"how many tokens has each of the {rows[0]} examples, on average?")
         totals = totals or [str(_count(rows[0]) * _length((each or lengths)[0]))]
@@ -184,14 +215,14 @@ def _read_run(reading: Reading) -> None:
 
 def _read_adapter(reading: Reading) -> None:
     ranks = reading.values(rf"(?:rank|r){_IS}(\d{{1,5}})", r"rank-(\d{1,5})")
-    reading.unused += [match[0] for match in reading.take(rf"alpha{_IS}\d+")]
+    reading.ignore(rf"alpha{_IS}\d+")
     bits = reading.values(r"([48])[ -]?bit(?! adam)", r"nf(4)", r"int(8)")
-    has_adapter = reading.mentions("q?lora|dora|peft") and not reading.mentions(
+    has_adapter = reading.mentions("q?lora|dora|peft|low[ -]rank") and not reading.mentions(
         r"(?:no|not|without|instead of) (?:using )?q?lora"
     )
     if (has_adapter or ranks) and reading.get("trained") is None and reading.get("lora") is None:
         reading.keep("lora", int(ranks[0]) if ranks else _USUAL_RANK)
-    if has_adapter and (bits or reading.mentions("qlora")):
+    if has_adapter and (bits or reading.mentions("q-?lora")):
         reading.keep("base", "int8" if bits == ["8"] else "nf4")
     else:
         reading.unused += [f"{count}-bit" for count in bits]
@@ -225,10 +256,29 @@ def _read_rest(reading: Reading, *, is_alone: bool) -> None:
         elif is_name and not is_alone:
             reading.unused.append(word)
         elif word != "1" and (is_alone or is_unit or re.search(r"\d", word)):
-            raise MisuseError(
-                f"what is {word!r:.40}? Say what it counts, as in 'four sites of 8 H100, "
-                "200 Mbit/s, 8B parameters, 20B tokens', and write an option's value without spaces"
-            )
+            raise MisuseError(_about(word, reading, is_size=is_size))
+
+
+def _about(word: str, reading: Reading, *, is_size: bool) -> str:
+    """Returns the question about a number that no phrase has taken: for a missing value that the
+    number could be, if there is one."""
+    near = re.search(rf"(?<![\w.]){re.escape(word)}(?: [a-z]{{3,}})?\b", reading.text)
+    phrase, get = f"{near[0] if near else word!r:.40}", reading.get
+    if is_size and get("tokens") is None and get("steps") is None:
+        return f"is {phrase} the run's tokens? Then write '{word} tokens', or else leave it out"
+    if is_size:
+        return (
+            f"is the trained model {get('model') or get('params')} or {word}? Give only its size, "
+            "and a trained part of it like '40M trainable'"
+        )
+    if word.isdigit() and get("islands") is None and get("links") is None:
+        return f"how many sites are there? Write it like '4 sites'; {phrase} was not understood"
+    if word[:1].isdigit() and (get("islands") or 1) > 1 and get("link") is None:
+        return f"how fast is each site's link? Write it like 200 Mbit/s; {phrase} has no such unit"
+    return (
+        f"what is {phrase}? Say what it counts, as in 'four sites of 8 H100, 200 Mbit/s, "
+        "8B parameters, 20B tokens', and write an option's value without spaces"
+    )
 
 
 def _require_what_matters(reading: Reading) -> None:
@@ -242,6 +292,13 @@ def _require_what_matters(reading: Reading) -> None:
         )
     if reading.mentions(_WITHOUT_TOKENS) and get("batch") is None and "gpus" in reading.found:
         reading.unused.append(reading.found.pop("gpus"))
+    is_of_one = reading.mentions(r"on (?:1|a|my|our) (?:\S+ ){0,2}?(?:node|machine|site|server)")
+    is_of_one &= {"step_s", "batch"} <= reading.found.keys()
+    if is_of_one and (get("islands") or 1) > 1 and not reading.mentions("global|all sites"):
+        raise MisuseError(
+            f"is the batch of {get('batch')} one site's? Give that of all sites together, like "
+            "'global batch 4M'"
+        )
     if reading.mentions("moe|mixture of experts") and is_count(get("model") or get("params") or ""):
         _ask_for_experts("the mixture of experts")
     has_run = any(get(name) is not None for name in ("tokens", "steps", "node", "prices"))

@@ -13,9 +13,13 @@ from atoll_launcher.planning.units import parse_rate
 _PLACES = (
     r"(?:site|island|location|region|data ?cent(?:er|re)|dc|cluster|lab|office|cloud|provider|home"
     r"|house|apartment|building|campus|campuse|continent|zone|place|partner|volunteer|member)s?"
-    r"|(?:cit|countr|universit|compan)(?:y|ies)|people|of us"
+    r"|(?:colo|account|team|group|institute|institution|participant)s?"
+    r"|(?:cit|countr|universit|compan|facilit)(?:y|ies)|people|of us"
 )
-_MACHINES = r"(?:node|machine|server|boxe|rig|pc|desktop|workstation|pod|instance|host|vm)s?|box"
+_MACHINES = (
+    r"(?:node|machine|server|boxe|rig|pc|desktop|workstation|pod|instance|host|vm|computer"
+    r"|system)s?|box"
+)
 _ADJECTIVES = r"(?:(?!(?:of|in|at|on|and|with|per|each|gpus?|for|to|across|over) )[a-z-]+ ){0,2}?"
 _SPREAD = r"(?:(?:split|spread|divided|distributed|scattered) )?(?:across|over|between|among)"
 _NAMES = "|".join(
@@ -37,18 +41,26 @@ _GPU = "".join(
     )
 )
 _OTHER_HARDWARE = (
-    r"tpus?(?:[ -]?v\d\S*)?|trainium\d?|gaudi ?\d?|mac(?:book)?s?"
+    r"tpus?(?:[ -]?v\d\S*)?|trainium\d?|gaudi ?\d?|mac(?:book)?s?|(?:[abhlp]|mi)\d{2,4}[a-z]?s?"
     r"|(?:[rg]t?x ?\d{3,4}|[2-5]0[5-9]0)(?: ?(?:ti|super|xtx?))?s?"
 )
 _MOST_IN_A_MACHINE = 8
 _UNIT = r"(?:[kmgt]i?(?:bits?(?:/s|ps)?|bps|b/s|bytes?/s))"
-_OF_A_LINK = r"ethernet|links?|lan|nics?|internet|fib(?:er|re)|connections?|uplinks?|switch|network"
+_OF_A_LINK = (
+    r"ethernet|links?|[lw]an|vpn|nics?|internet|fib(?:er|re)|connections?|uplinks?|switch|network"
+    r"|infiniband|ib|roce|interconnect|bandwidth|line|pipe"
+)
+_DIRECTED = r"(?:up|down)(?:load|stream|link)?"
+_INSIDE = r"infiniband|ib|roce|nvlink|inside|within|internal(?:ly)?|intra\S*"
 _SPELLINGS = {
     r"(?<![\d-])(?<!\d )\bgig(?:abit|e)\b": "1 gigabit",
     r"(?<=\d)[ -]?(k|m|g)(?:ilo|ega|iga)?bits?(?: (?:per|a) second|/s(?:ec)?)?(?![\w/])": r"\1bit",
     r"(?<=\d) ?(?:gb|gig)e\b": "gbit",
-    rf"(?<=\d)[ -]?(g|m)(?:b|igs?|egs?)?(?= (?:{_OF_A_LINK}|up|down|symmetric\w*)\b)": r"\1bit",
-    r"(?<=\d) ?mb(?-i:PS)\b": "mbit",
+    rf"(?<=\d)[ -]?(g|m)(?:b|igs?|egs?)?(?= (?:{_OF_A_LINK}|{_DIRECTED}|symmetric\w*)\b)": r"\1bit",
+    r"(?<=\d) ?(?:mb(?-i:PS)|(?-i:Mbs))\b": "mbit",
+    r"\b\d+ ?(?:[-\u2013]|to) ?(?=\d+ ?ms\b)": "",  # Of a range, the worse end counts.
+    rf"(?<![\w.])({NUMBER})(?:[-\u2013]| to ){NUMBER}(?= ?{_UNIT})": r"\1",
+    r"\b((?:by|via|over) (?:an? )?[\d.]+)g\b(?! tok)": r"\1gbit",
 }
 
 
@@ -56,17 +68,21 @@ def read_link(reading: Reading) -> None:
     """Finds each site's bandwidth and the round trip. Raises MisuseError."""
     for spelling, usual in _SPELLINGS.items():
         reading.text = re.sub(spelling, usual, reading.text, flags=re.IGNORECASE)
+    if len(re.findall(rf"\d ?{_UNIT}", reading.text, re.IGNORECASE)) > 1:
+        reading.ignore(rf"{NUMBER} ?{_UNIT} (?:{_INSIDE})(?! between)")
     rates = reading.values(rf"({NUMBER} ?{_UNIT}/{NUMBER} ?{_UNIT})")
     pairs = reading.take(rf"({NUMBER}) ?/ ?({NUMBER}) ?({_UNIT})")
     rates += [f"{pair[side]}{pair[3]}" for pair in pairs for side in (1, 2)]
     rates += reading.values(rf"({NUMBER} ?{_UNIT})")
-    directed = r"(?:up|down)(?:load|stream|link)?"
     if rates:
-        rates += [f"{number}mbit" for number in reading.values(rf"({NUMBER}) {directed}")]
+        rates += [f"{number}mbit" for number in reading.values(rf"({NUMBER}) {_DIRECTED}")]
     rates = list(dict.fromkeys(rates))
-    has_directions = pairs or reading.mentions(directed)
+    has_directions = pairs or reading.mentions(_DIRECTED)
     if len(rates) == 2 and has_directions:  # The upload is the slower direction.
         rates = ["/".join(sorted(rates, key=lambda rate: parse_rate("the question", rate)))]
+    has_upload = pairs or reading.mentions(r"up(?:load|stream|link)?|symmetric\w*")
+    if len(rates) == 1 and not has_upload and reading.mentions(rf"{_UNIT} down(?:load|stream)?"):
+        raise MisuseError("how fast is each site's upload? Add it like '40 Mbit/s up'")
     if len(rates) > 1:
         raise MisuseError(
             f"which of {' and '.join(rates)} is the bandwidth between the sites? Give only the "
@@ -82,6 +98,15 @@ def read_link(reading: Reading) -> None:
 
 def read_sites(reading: Reading) -> None:
     """Finds the number of sites and the GPUs of each. Raises MisuseError."""
+    _require_one_kind(reading)
+    reading.text = re.sub(r"(?<=\dx) ?\((\d+ ?x[^()]*)\)", r"\1", reading.text)  # "4x(8xA100)"
+    reading.text = re.sub(  # "two DGX H100"
+        rf"(?<![\w.])(?:(\d+)(?: ?x ?| ))?(?:nvidia )?(?:dgx|(?<!8x )hgx)[ -]({_NAMES})s?\b"
+        rf"(?: (?:{_MACHINES})\b)?",
+        lambda m: f"{m[1] or 1} nodes of 8 {m[2]}",
+        reading.text,
+        flags=re.IGNORECASE,
+    )
     reading.text = re.sub(  # "two 8xA100 nodes"
         r"(?<![\w.])(\d+)(?: ?x)? (\d{1,3}(?: ?x ?|[ -])(?:gpu )?"
         rf"{_MAKER}(?:{_NAMES}|gpu)\S*(?: \d+ ?gb?)?) ({_MACHINES}|{_PLACES})\b",
@@ -90,14 +115,14 @@ def read_sites(reading: Reading) -> None:
         flags=re.IGNORECASE,
     )
     reading.text = re.sub(  # "two A100 nodes"
-        rf"(?<![\w.])(\d+) ({_MAKER}(?:{_NAMES})) ({_MACHINES})\b",
+        rf"(?<![\w.])(\d+|an?) ({_MAKER}(?:{_NAMES})) ({_MACHINES})\b",
         lambda m: f"{m[1]} {m[3]} of {m[2]}{'' if re.search('[345]0[6-9]0', m[2]) else 's'}",
         reading.text,
         flags=re.IGNORECASE,
     )
     named = reading.take(_GPU, leave="\0")
     for other in reading.take(rf"(?:\d{{1,3}}(?: ?x ?| )(?=\w+ ?\d))?({_OTHER_HARDWARE})"):
-        if not named and reading.get("gpus") is None and reading.get("step_s") is None:
+        if reading.get("gpus") is None and reading.get("step_s") is None:
             raise MisuseError(
                 f"how long does a step take on {other[1]}? Its speed is not known, so add it like "
                 "'2.5 s per step, batch 500k tokens'"
@@ -122,6 +147,23 @@ def read_sites(reading: Reading) -> None:
     if sites:
         gpus = _gpus_of_a_site(sites[0], layout, reading.get("islands"), places and machines)
         reading.found["gpus"] = gpus
+
+
+def _require_one_kind(reading: Reading) -> None:
+    """Asks about sites that are described by comparison with others."""
+    if more := reading.take(
+        rf"\d+ (?:more|other|additional|extra) {_ADJECTIVES}(?:{_PLACES}|{_MACHINES})"
+        rf"|(?:add(?:ing)?|another|plus) \d+ {_ADJECTIVES}(?:{_PLACES}|{_MACHINES})"
+    ):
+        raise MisuseError(f"how many sites are there in all? Give that instead of {more[0][0]!r}")
+    if reading.get("speeds") is None and reading.take(
+        rf"{NUMBER} ?(?:%|x|times) slower|half (?:as fast|the speed)|twice as slow"
+    ):
+        raise MisuseError(
+            "how fast is each site? Name the fastest site's GPUs, and add each site's speed "
+            "like --speeds 1,1,0.7"
+        )
+    reading.ignore(rf"{NUMBER} ?(?:%|x|times) (?:slower|faster|speed-?up)")
 
 
 def _count_of(reading: Reading, nouns: str) -> int | None:
@@ -177,6 +219,8 @@ def _gpus_of_a_site(site: Site, layout: str, sites: int | None, machines: int | 
     gpus, sites = site.node.gpus, sites or 1
     is_each = says(r"\b(?:each|apiece|every|both|per (?!step|second|hour|token))")
     is_total = says(r"\0,? (?:(?:in )?total|in all|altogether)|total (?:of )?\0")
+    if machines and gpus <= _MOST_IN_A_MACHINE:  # "4 nodes of 8 H100 across 2 sites"
+        is_each |= says(rf"(?:{_MACHINES}) (?:of|with|x) \0")
     is_total |= says(rf"\0,? {_SPREAD} \d") and not is_each
     if not (is_each or is_total) and sites > 1 and says(r"\0 (?:in|at|on) \d"):
         if gpus != sites and gpus % sites == 0:

@@ -19,9 +19,9 @@ LLAMA = ["plan", "--params=8.03B", "--layers=32", "--outside-params=1.05B"]
         ("--node=8x80GB --tokens=7k --method=sparseloco", "host", "fits, with"),
         ("--node=8x80GB,128GB", "paged", "but the host lacks"),
         ("--node=8x80GB --ddp", "paged", "it fits with FSDP2"),
-        ("--node=8x48GB", "paged", "it fits with --tokens 2048 or --recompute"),
+        ("--node=8x48GB", "paged", "it fits with --pass-tokens 2048 or --recompute"),
         ("--node=8x48GB --recompute --vocabulary=32k --method=diloco", "resident", "fits, with"),
-        ("--node=8x80GB --tokens=1M", "paged", "take fewer --tokens"),
+        ("--node=8x80GB --tokens=1M", "paged", "it fits with --recompute and --pass-tokens "),
         ("--node=80GB", "paged", "take more or larger GPUs"),
     ],
 )
@@ -31,6 +31,12 @@ def test_verdicts(run_cli, options, state, verdict):
     found = json.loads(out)
     assert (found["state"], found["fits"]) == (state, verdict == "fits, with")
     assert verdict in run_cli(*LLAMA, *options.split())[1]
+
+
+def test_the_advice_makes_lora_on_7b_fit_a_4090(run_cli):
+    question = ["plan", "will LoRA on a 7B fit a 4090?", "--json"]
+    advice = json.loads(run_cli(*question)[1])["verdict"].partition("it fits with ")[2]
+    assert json.loads(run_cli(*question, *advice.replace(" and", "").split())[1])["fits"]
 
 
 @pytest.mark.parametrize("text", [" 8 X 80 GiB, 1 TB", "8\u00d780gb,1024G", "8*80.0GB,1t"])
