@@ -224,6 +224,7 @@ def _combinations() -> Iterator[str]:
         if atoll.Method in getattr(kind, "__mro__", ())[1:]
     }
     yield "# Which options combine\n"
+    yield "This page says which options each method takes, and which exclude one another."
     yield "`ef21` and `econtrol` are values of `error_feedback`. `stream` and `private` are"
     yield "[kinds of data](../data.md). Numbers refer to the [rules](#rules)."
     yield "[All pages](README.md).\n\n## Methods\n\nA dash means that there is no such argument.\n"
@@ -240,6 +241,7 @@ def _commands() -> Iterator[str]:
     from atoll_launcher.main import cli
 
     yield "# Commands and options\n"
+    yield "This page has the `--help` of every command."
     yield "[commands.md](../commands.md) has exit codes and events. [All pages](README.md).\n"
     yield from _command(click.Context(cli, info_name="atoll"))
 
@@ -293,7 +295,8 @@ def _things(package: griffe.Module, page: Page) -> Iterator[tuple[str, griffe.Ob
 def _page(package: griffe.Module, page: Page) -> Iterator[str]:
     yield f"# {page.title}"
     yield ""
-    yield f"See {page.see}. [All pages](README.md)."
+    yield f"This page is for looking up names and arguments. For their use, see {page.see}."
+    yield "[All pages](README.md)."
     yield ""
     for name in page.names:
         thing = _find(package, name)
