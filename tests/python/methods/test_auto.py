@@ -307,6 +307,14 @@ def test_an_unaided_optimizer_gets_back_only_what_averaging_takes(facts):
     assert outer_gain(in_mid_run(30, steady_gain=1.0, **facts)) == 1
 
 
+@pytest.mark.parametrize("gain", [0.3, 0.6, 0.9, 1, 1.1, 2])
+def test_the_momentum_suits_a_given_inner_gain(gain):
+    now = recipe.Situation(islands=4, step=10**4, total_steps=10**5, exchange_steps=30)
+    chosen = recipe.choose(now, {"inner_gain": gain})
+    steady = gain * chosen["outer_lr"] / (1 - chosen["outer_momentum"])
+    assert min(3.5 * gain, 1.6) <= steady <= 2.02
+
+
 def test_sgd_keeps_its_steady_step_and_a_lower_outer_rate_is_not_made_up_for():
     plan = in_mid_run(30, normalizes=False)
     assert plan["inner_gain"] * outer_gain(plan) == pytest.approx(1, rel=0.01)

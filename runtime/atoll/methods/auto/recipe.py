@@ -125,17 +125,17 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         for one in (now, replace(now, replay_steps=0.0))
     )
     lost = now.steady_gain or steady_gain(0.0, now.islands, steps)
-    is_aided = given.get("inner_gain", None if now.is_known else 1) != 1
+    fixed_gain = given.get("inner_gain", None if now.is_known else 1)
     # A momentum that began with a joiner's long rounds would double the state that it fetches.
     rounds = horizon(now, steps) if usual > _SHORT else 1.0
     if delay := given.get("delay_steps", delay_steps(now, steps)):
         rounds = min(rounds, _MOST_LATE_HORIZON)
-    if not is_aided:  # No lower inner gain makes room, so it only restores what averaging takes.
-        rounds = min(rounds, lost)
+    if fixed_gain:  # The inner gain cannot make room, so the momentum gives only the rest.
+        rounds = min(rounds, max(1.0, lost / fixed_gain))
     momentum = given.get("outer_momentum", round(1 - 1 / rounds, 2))
     rate = given.get("outer_lr", _outer_rate(momentum))
     inner = {"inner_gain": 1.0, UNAIDED: True}
-    if is_aided:
+    if fixed_gain != 1:
         inner = _inner_gains(lost if now.normalizes else 1.0, rate, momentum, given)
         inner |= {FRESH: FRESH_PART} if now.islands > 1 and steps >= _DAMPED_STEPS else {}
     return {
