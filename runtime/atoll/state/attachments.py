@@ -59,6 +59,9 @@ _Buffers = list[tuple[memoryview, int]]
 """An attachment's buffers with their sizes. Hundreds are published with each op, and the core reads
 a view's address over ten times faster than a tensor's."""
 
+_MANIFEST_TRIES = 3
+"""A manifest takes three requests, between which its holder may publish a newer state."""
+
 _NO_DATA = memoryview(bytes(1))
 _EMPTY = {"empty": True}
 """The manifest values of an unused place."""
@@ -275,5 +278,8 @@ def fetch_attachment_manifests(
 def _fetch_manifest(
     collectives: Collectives, holder: PeerId, after: int, end: float
 ) -> tuple[int, Manifest] | None:
-    served = fetch_attachment_manifests(collectives, [holder], after=after, place=0, end=end)
+    for _ in range(_MANIFEST_TRIES):
+        served = fetch_attachment_manifests(collectives, [holder], after=after, place=0, end=end)
+        if holder in served or collectives.activity.clock() > end:
+            break
     return served.get(holder)

@@ -30,6 +30,7 @@ from in_memory.engine import Engine, PieceQueue
 from in_memory.network import Network
 from in_memory.threads import Process, Scheduler, Signal, current_task
 
+EXPELLED = "the test says so"
 _TICK_S, _STEP_S = 0.1, 0.001
 _PINGS_S = 10.0
 """Both ends of a stream give it up after this long without a path."""
@@ -139,8 +140,7 @@ class Host:
         return question(self)
 
     def expel(self, island: str, *, is_final: bool = False) -> None:
-        message = "the test says so"
-        self.post(events.KillRequested(island=island, message=message, restart=not is_final))
+        self.post(events.KillRequested(island=island, message=EXPELLED, restart=not is_final))
 
     def take_step(self) -> None:
         time.sleep(_STEP_S)

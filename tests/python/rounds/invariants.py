@@ -22,7 +22,9 @@ import torch
 from atoll.checkpoint import catalog
 from atoll.data import journal
 from atoll.legacy.unshared_state import UnsharedOuter
+from atoll.membership.messages import Departure
 from atoll.rounds.shared import SharedOuter
+from in_memory.host import EXPELLED
 from in_memory.threads import current_task
 
 _ALARMS = re.compile("corrupt|changed in memory|cannot replay|not finite|left out|no healthy")
@@ -69,6 +71,7 @@ class Invariants(logging.Handler):
             [],
         )  # (view, round) that the job has begun from
         self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
+        self._began_fresh = set()  # the islands that have got no kept objects from the others
         self._first_steps = Counter()  # the job's steps before each round
 
     def __enter__(self) -> None:
@@ -99,8 +102,12 @@ class Invariants(logging.Handler):
         self._require(not (_ALARMS.search(text) or record.exc_info), "no false alarm", text)
         if "keep:" in text and "fresh" in text:
             has = (name for name, one in self.methods.items() if not one.kept_sync.is_missing)
-            suppliers = [name for name in has if name != island and self.is_in(name)]
-            self._require(not suppliers, "kept objects", f"{island}: {text}; {suppliers} had them")
+            self._began_fresh.add(island)
+            suppliers = [name for name in has if name not in self._began_fresh and self.is_in(name)]
+            # Without a ledger a joiner may use up its tries before a member has seen it.
+            if island not in self.methods or self.methods[island].rounds.has_ledger:
+                text = f"{island}: {text}; {suppliers} had them"
+                self._require(not suppliers, "kept objects", text)
 
     # --- what the job tells -----------------------------------------------------------------------
 
@@ -146,6 +153,7 @@ class Invariants(logging.Handler):
     def ended(self, island: str) -> None:
         self.methods.pop(island, None)
         self._rounds.pop(island, None)
+        self._began_fresh.discard(island)
 
     def is_in(self, island: str) -> bool:
         if island not in self.methods or island in self._host.network.cut_off:
@@ -205,9 +213,18 @@ class Invariants(logging.Handler):
             here = [f"checkpoints-{member.island}" for member in shared.session.view.members]
             stored = [round_ for at in ("checkpoints", *here) for round_ in self.stored(at)]
             stored += [round_ for round_ in self.stored() if round_ <= self._reported]
-            newest = max([0, *stored, *self._rounds.values()])
+            held = [round_ for name, round_ in self._rounds.items() if not self._seems_dead(name)]
+            newest = max([0, *stored, *held])
             text = f"{shared.session.island} goes on from round {shared.round} of {newest}"
             self._require(shared.round >= newest, "nothing undone", text)
+
+    def _seems_dead(self, island: str) -> bool:
+        """Returns whether the coordinator takes the process for ended: its connection was reset,
+        or `Host.expel` has had it restarted."""
+        state = self._host.machine._state
+        left = state.history.departure_log.known.get(island)
+        is_ended = left and (left.reason is Departure.CRASHED or left.message == EXPELLED)
+        return bool(is_ended) and island not in state.islands
 
     def _check_entry(self, rounds, *, has_come_back: bool) -> None:
         session = rounds.session
@@ -230,6 +247,8 @@ class Invariants(logging.Handler):
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")
         if may_be_late or not rounds.has_ledger:
             return  # These islands only estimate the job's steps.
+        if rounds.shared.kept_sync.is_missing:
+            return  # Its large objects come a round later, and replace these.
         counts, steps = (schedule.last_epoch, int(average.steps[0])), rounds.pilot.position.steps
         # A checkpoint is taken when its round's last result arrives, some steps into the next.
         lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)

@@ -182,8 +182,10 @@ class Job:
             for _ in range(self.history.founders):
                 self._start(self._new_name())
             for fault in self.history.faults:
-                while self.checks.round < fault.round or not self.checks.methods:
+                while self.processes and not (self.checks.methods and self._is_fault_due()):
                     time.sleep(STEP_S / 2)
+                if not self.processes:  # Rounds that end by the clock may outrun the faults.
+                    break
                 time.sleep(fault.delay_s)
                 self.say(fault)
                 getattr(self, f"_{fault.kind}")(fault)

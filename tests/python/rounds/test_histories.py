@@ -26,9 +26,11 @@ from variants import full
 pytestmark = pytest.mark.simulation
 
 SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
+RACES = (116, 165)
+"""Two joiners wait for late members, and a holder publishes while a joiner reads its manifest."""
 
 
-@pytest.mark.parametrize("seed", [*range(SEEDS), *map(full, range(SEEDS, SEEDS + 100))])
+@pytest.mark.parametrize("seed", [*range(SEEDS), *RACES, *map(full, range(SEEDS, SEEDS + 100))])
 def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 

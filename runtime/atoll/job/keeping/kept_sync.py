@@ -227,7 +227,8 @@ class KeptSync:
 
     def _wait_for(self, round_: int) -> KeptSnapshot | None:
         """Waits for a member's snapshot of this round or a later one. Returns None on timeout, or
-        if all members are late: they may not begin a round before this island's next op."""
+        if all that serve one are late: they may not begin a round before this island's next op, and
+        other joiners wait for them too."""
         activity = self._session.collectives.activity
         began, began_stall = time.monotonic(), activity.clock()
         serving: set[PeerId] = set()
@@ -249,7 +250,7 @@ class KeptSync:
                         fetched = self._fetch(holder, expected, wanted) or fetched
                 if fetched is not None:
                     return fetched
-            if self._late.issuperset(others):
+            if self._late.issuperset(serving.intersection(others) or others):
                 break
             if activity.clock() > began_stall + self._session.settings.op_timeout_s:
                 break
