@@ -26,7 +26,7 @@ class Step:
     """The facts of one optimizer's step.
 
     Attributes:
-        is_main: Whether it is the method's `inner`, and not one in `keep=`.
+        is_main: Whether the plan was made for it, as for the method's `inner`.
         can_damp: Whether the step adds exactly the gradients to a momentum that atoll can reach.
         since_empty: The step's number, from 1, if the optimizer has just begun in mid-run without
             moments. Otherwise it is 0.
@@ -57,12 +57,11 @@ class Applied:
 def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
     """Returns what a parameter group steps with in a round whose settings are `plan`."""
     kind, factor = step.kind, plan.get("lr_scale", 1.0)
-    if "inner_gain" not in plan or plan.get(UNAIDED):
-        return Applied(lr_factor=factor, values={})
-    gain = plan["inner_gain"]
+    gain = plan.get("inner_gain", 1.0)
+    if "inner_gain" not in plan or plan.get(UNAIDED) or not kind.is_known:
+        # The gain is 1, unless the script has asked for it or an earlier release has stored it.
+        return Applied(lr_factor=factor * gain, values={})
     steady = plan.get(STEADY_GAIN, gain)
-    if not kind.is_known:  # The script has asked for this gain.
-        return Applied(lr_factor=factor * (gain if step.is_main else 1.0), values={})
     if not (step.is_main or kind.normalizes):  # Averaging does not shorten SGD's steps.
         gain, steady = gain / steady, 1.0
     factor, fresh = factor * gain, 0.0

@@ -18,12 +18,12 @@ from atoll.compat import former_auto
 from atoll.course.settings import FRESH, Adjustable, Settings
 from atoll.job.inner_rules import Step, applied, momentum_correction
 from atoll.model import remote
-from atoll.model.optimizer_kinds import kind_of
-from atoll.model.optimizers import name_of, parts_of, state_of
+from atoll.model.optimizer_kinds import can_hook, kind_of, overrides_step
+from atoll.model.optimizers import kinds_of, name_of, parts_of, state_of
 from atoll.model.tensors import shard_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     import torch
 
@@ -42,17 +42,12 @@ _UNSEEN_STEPS = 100
 """A warning follows if the hooks miss so many of the loop's steps in a row."""
 
 
-def _can_hook(optimizer: torch.optim.Optimizer) -> bool:
-    has_hooks = hasattr(optimizer, "_optimizer_step_pre_hooks")
-    return has_hooks and all(group.get("lr") is not None for group in optimizer.param_groups)
-
-
 class InnerStep(Adjustable):
     """Applies `lr_scale` and the settings of `Auto` to all optimizers that step the model."""
 
     def __init__(self, inner: torch.optim.Optimizer, *, acts: bool) -> None:
         """`acts` is false if another peer of this process does so for the same optimizers."""
-        self._is_possible = all(map(_can_hook, parts_of(inner)))
+        self._is_possible = all(map(can_hook, parts_of(inner)))
         self._acts = acts and self._is_possible
         self._hooks: list[_Hooks] = []
         self.plan: Settings = {}
@@ -63,8 +58,11 @@ class InnerStep(Adjustable):
 
     def include(self, optimizer: torch.optim.Optimizer, *, is_main: bool = False) -> None:
         """Adds an optimizer that trains a part of the model."""
-        parts = filter(_can_hook, parts_of(optimizer)) if self._acts else ()
-        self._hooks += [_Hooks(part, self, is_main=is_main) for part in parts]
+        parts = [*filter(can_hook, parts_of(optimizer))] if self._acts else []
+        normalizes = bool(parts) and kind_of(optimizer).normalizes
+        for part in parts:
+            is_alike = kind_of(part).normalizes == normalizes
+            self._hooks.append(_Hooks(part, self, is_main=is_main and is_alike))
 
     @property
     def settings(self) -> Settings:
@@ -91,6 +89,8 @@ class InnerStep(Adjustable):
     def after_step(self) -> None:
         """Call it for each of the loop's steps."""
         self._keep_innermost()
+        for hooks in self._hooks:
+            hooks.end_step()  # It may have raised.
         for hooks in self._hooks[:1]:
             is_missed = any(value != 1 for value in self.settings.values())
             hooks.unseen += is_missed
@@ -117,7 +117,7 @@ class InnerStep(Adjustable):
 
 
 class _Hooks:
-    """The two hooks of one optimizer, and the values that they have replaced."""
+    """The hooks of one optimizer, and the values that they have replaced."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, owner: InnerStep, *, is_main: bool
@@ -125,21 +125,28 @@ class _Hooks:
         import torch
 
         self.optimizer, self._owner, self.is_main = optimizer, owner, is_main
-        self._kind = kind_of(optimizer)
+        self._kind, self._may_nest = kind_of(optimizer), overrides_step(optimizer)
+        self._depth = 0  # above 1 while a step calls its base class's, which runs the hooks again
+        self._name, self._has_warned = kinds_of(optimizer)[0], False
         self.ramped: int | None = None  # the steps since it began without moments
         self.unseen = 0
         self.last: list[tuple[Group, Group, Group]] = []  # each group, its own and applied values
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
         self._damped: list[tuple[Group, float]] = []
-        self._rates: dict[int, torch.Tensor] = {}
+        self._tensors: dict[tuple[int, str], torch.Tensor] = {}
         self._eager = cast("Any", torch.compiler).disable
         self._before = optimizer.register_step_pre_hook(self._eager(self._before_step))
         self._after = optimizer.register_step_post_hook(self._eager(self._after_step))
+        self._saving = optimizer.register_state_dict_post_hook(self._with_own_values, prepend=True)
 
     def remove(self) -> None:
         self._restore()
-        self._before.remove()
-        self._after.remove()
+        for hook in (self._before, self._after, self._saving):
+            hook.remove()
+
+    def end_step(self) -> None:
+        self._depth = 0
+        self._restore()
 
     def keep_innermost(self) -> None:
         """Keeps the script's hooks outside of these. torch has no public way to order them."""
@@ -150,7 +157,9 @@ class _Hooks:
     def _before_step(
         self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call | None:
-        self.unseen = 0
+        self.unseen, self._depth = 0, self._depth + 1 if self._may_nest else 1
+        if self._depth > 1:
+            return None
         if next(reversed(optimizer._optimizer_step_pre_hooks)) != self._before.id:
             return None  # A hook that the script has only just added would get the applied values.
         since_empty = self._count_ramp()
@@ -172,7 +181,7 @@ class _Hooks:
         return (args[0], with_own_values, *args[2:]), kwargs
 
     def _apply(self, since_empty: int) -> None:
-        self._restore()  # A step may have raised, or may call its base class's.
+        self._restore()  # A step may have raised.
         owner, is_remote, self.last = self._owner, remote.is_remote(self.optimizer), []
         for number, group in enumerate(self.optimizer.param_groups):
             step = Step(
@@ -183,9 +192,11 @@ class _Hooks:
                 since_empty=since_empty,
             )
             rate = group["lr"] if owner.job is None else owner.job.rate_for(group)
-            plan = former_auto.with_cut(owner.plan, type(self.optimizer).__name__, group, rate)
-            result = applied(group, plan, step)
+            plan = former_auto.with_cut(owner.plan, self._name, group, rate)
+            result = applied(_with_plain_betas(group), plan, step)
             values = {"lr": self._scaled(number, rate, result.lr_factor), **result.values}
+            if "betas" in values:
+                values["betas"] = self._like_own(number, group["betas"], values["betas"])
             if is_remote:  # The workers of an elastic island correct their momentum themselves.
                 values[FRESH] = result.fresh
             elif result.fresh:
@@ -203,16 +214,25 @@ class _Hooks:
         return not is_special and bool(is_decoupled or not group["weight_decay"])
 
     def _scaled(self, number: int, rate: Any, factor: float) -> Any:
-        """Returns rate * factor. A group always gets the same tensor, which a compiled step may
-        know by its address."""
         import torch
 
         if not torch.is_tensor(rate) or rate.requires_grad:
             return rate * factor
-        held = self._rates.get(number)
-        if held is None or (held.device, held.dtype) != (rate.device, rate.dtype):
-            held = self._rates[number] = torch.empty_like(rate)
-        return torch.mul(rate, factor, out=held)
+        return torch.mul(rate, factor, out=self._tensor_for(number, "lr", rate))
+
+    def _like_own(self, number: int, own: Sequence[Any], betas: Sequence[Any]) -> tuple[Any, ...]:
+        """Returns the applied betas, as tensors where the script's are."""
+        return tuple(
+            self._tensor_for(number, name, one).fill_(beta) if _is_readable(one) else beta
+            for name, one, beta in zip(("beta1", "beta2"), own, betas, strict=True)
+        )
+
+    def _tensor_for(self, number: int, name: str, own: torch.Tensor) -> torch.Tensor:
+        """A group always gets the same tensors, which a compiled step may know by their address."""
+        held = self._tensors.get((number, name))
+        if held is None or (held.device, held.dtype) != (own.device, own.dtype):
+            held = self._tensors[number, name] = own.new_empty(own.shape)
+        return held
 
     def _count_ramp(self) -> int:
         """Returns the number of this step in the optimizer's ramp, or 0 outside of one."""
@@ -223,11 +243,37 @@ class _Hooks:
         return self.ramped
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._depth > 1:
+            self._depth -= 1
+            return
         # Under a GradScaler a fused optimizer skips a step by itself.
         if self._damped and not getattr(optimizer, "found_inf", None):
             for group, fresh in self._damped:
                 _correct_momentum(optimizer, group, momentum_correction(fresh))
-        self._restore()
+        if not self._has_warned and self._has_set_rate():
+            self._has_warned = True
+            logger.warning(
+                "%s sets its learning rate in its own step, so lr_scale and Auto's inner gain miss "
+                "the update that follows. Set it in the loop or with a schedule, or pass "
+                "inner_gain=1",
+                self._name,
+            )
+        self.end_step()
+
+    def _has_set_rate(self) -> bool:
+        """Returns whether the step has replaced a scaled learning rate by an unscaled one."""
+        return any(
+            own != used and _unscaled(new, own, used) is new
+            for group, key, own, used in self._replaced
+            if key == "lr" and (new := group[key]) is not used
+        )
+
+    def _with_own_values(self, optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+        """Keeps the applied values out of a `state_dict()`, also after a step that has raised."""
+        saved = dict(zip(map(id, optimizer.param_groups), state["param_groups"], strict=False))
+        for group, key, own, used in tuple(self._replaced):
+            if own is not None and saved.get(id(group), {}).get(key) is used:
+                saved[id(group)][key] = own
 
     def _restore(self) -> None:
         self._damped.clear()
@@ -252,6 +298,17 @@ def _correct_momentum(optimizer: torch.optim.Optimizer, group: Group, weight: fl
         for pairs in alike.values():
             momenta, gradients = zip(*pairs, strict=True)
             torch._foreach_lerp_(momenta, gradients, weight)
+
+
+def _is_readable(beta: Any) -> bool:
+    """Returns whether it is a tensor that can be read without waiting for an accelerator."""
+    return bool(getattr(beta, "is_cpu", False) and beta.numel() == 1 and not beta.requires_grad)
+
+
+def _with_plain_betas(group: Group) -> Group:
+    if not isinstance(betas := group.get("betas"), tuple | list):
+        return group
+    return {**group, "betas": tuple(float(one) if _is_readable(one) else one for one in betas)}
 
 
 def _unscaled(new: Any, own: Any, used: Any) -> Any:

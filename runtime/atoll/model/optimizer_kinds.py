@@ -57,11 +57,32 @@ _KNOWN = {
 
 
 def kind_of(inner: torch.optim.Optimizer) -> Kind:
-    """Returns the kind of the optimizer inside all wrappers, or of a container's first one."""
-    part = unwrapped(parts_of(inner)[0])
-    own = type(getattr(part, "optim", part))
-    for base in own.__mro__:
+    """Returns the kind of the optimizer inside all wrappers, or of a container's first one. It
+    counts as known only if atoll's rules can reach every part."""
+    parts = parts_of(inner)
+    is_known = all(_kind_of_part(part).is_known and can_hook(part) for part in parts)
+    return replace(_kind_of_part(parts[0]), is_known=is_known)
+
+
+def can_hook(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether it has step hooks, and learning rates that they can scale."""
+    has_hooks = hasattr(optimizer, "_optimizer_step_pre_hooks")
+    return has_hooks and all(group.get("lr") is not None for group in optimizer.param_groups)
+
+
+def overrides_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether its class replaces the step of another optimizer, which it may call."""
+    steps = (vars(base).get("step") for base in type(optimizer).__mro__)
+    return len({inspect.unwrap(step) for step in steps if step}) > 2  # `Optimizer` has one too.
+
+
+def _kind_of_part(wrapped: torch.optim.Optimizer) -> Kind:
+    part = unwrapped(wrapped)
+    own = getattr(part, "optim", part)
+    for base in type(own).__mro__:
         if kind := _KNOWN.get(base.__module__) or _KNOWN.get(f"{base.__module__}.{base.__name__}"):
+            if not getattr(own, "is_adamw", True):  # torchao has Adam and AdamW in one module.
+                kind = replace(kind, decouples_decay=False)
             steps = {inspect.unwrap(getattr(one, "step", one)) for one in (type(part), base)}
             return kind if len(steps) == 1 else replace(kind, is_torch_adam=False)
     return UNKNOWN

@@ -2,12 +2,15 @@
 
 import math
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
+import transformers
 from harness import Coordinator
 
 import atoll
+from atoll.compat import former_auto
 from atoll.elastic import optimizers as elastic
 from atoll.job.inner_step import InnerStep
 from atoll.model.optimizer_kinds import kind_of
@@ -65,6 +68,7 @@ class NoAdam(torch.optim.Optimizer):
 
 
 AIDED = {"inner_gain": 0.5, "steady_gain": 2.0, "fresh": 0.25}
+UNAIDED = {"inner_gain": 1.0, "unaided": True}
 
 
 def test_an_optimizer_is_known_by_its_class_and_not_by_its_name():
@@ -79,7 +83,7 @@ def test_a_step_is_in_proportion_to_the_scripts_rate():
 
 def test_an_unaided_optimizer_steps_like_a_plain_one():
     plain = trained(torch.optim.AdamW, {})[0]
-    assert torch.equal(trained(torch.optim.AdamW, AIDED | {"unaided": True})[0], plain)
+    assert torch.equal(trained(torch.optim.AdamW, AIDED | UNAIDED)[0], plain)
 
 
 def test_an_unknown_optimizer_is_named_once_and_left_alone(caplog):
@@ -191,6 +195,114 @@ def test_a_scaler_changes_no_step_and_one_that_it_skips_leaves_no_trace(is_fused
 
     moves, _ = trained(lambda x: torch.optim.AdamW(x, 1.0, fused=is_fused), AIDED, step)
     torch.testing.assert_close(moves, trained(lambda x: torch.optim.AdamW(x, 1.0), AIDED)[0])
+
+
+def one_weight():
+    weight = torch.nn.Parameter(torch.zeros(64, 64))
+    weight.grad = torch.ones(64, 64)
+    return [weight]
+
+
+def hooked(inner, plan=AIDED):
+    hooks = InnerStep(inner, acts=True)
+    hooks.adjust(plan)
+    return hooks
+
+
+def test_betas_that_are_tensors_get_the_rules_and_stay_tensors():
+    betas, kinds = (torch.tensor(0.9), torch.tensor(0.95)), set()
+
+    class Watched(torch.optim.AdamW):
+        def _init_group(self, group, *lists):
+            kinds.update(map(type, group["betas"]))
+            return super()._init_group(group, *lists)
+
+    moves, inner = trained(lambda x: Watched(x, 1.0, betas), AIDED)
+    torch.testing.assert_close(moves, trained(lambda x: Renamed(x, 1.0, (0.9, 0.95)), AIDED)[0])
+    assert (kinds, inner.param_groups[0]["betas"]) == ({torch.Tensor}, pytest.approx((0.9, 0.95)))
+
+
+def test_a_step_that_raises_leaves_the_script_its_values():
+    inner = torch.optim.AdamW(weights := one_weight())
+    before, hooks = inner.state_dict()["param_groups"], hooked(inner)
+    weights[0].grad = weights[0].grad.to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        inner.step()
+    assert inner.state_dict()["param_groups"] == before
+    hooks.after_step()
+    assert inner.param_groups[0] | {"params": [0]} == before[0]
+
+
+def test_a_step_that_calls_its_base_class_gets_the_values_once(caplog):
+    class Halved(torch.optim.AdamW):
+        def step(self):
+            before = {key: self.param_groups[0][key] for key in ("lr", "weight_decay")}
+            self.param_groups[0].update(lr=before["lr"] / 2, weight_decay=0)
+            super().step()
+            self.param_groups[0].update(before)
+
+    plan = {"inner_gain": 0.5, "steady_gain": 2.0}
+    plain, _ = trained(lambda x: torch.optim.AdamW(x, 0.5), plan)  # AdamW's step now runs hooks.
+    moves, inner = trained(lambda x: Halved(x, 1.0), plan)
+    assert torch.equal(moves, plain)
+    assert (inner.param_groups[0]["weight_decay"], caplog.text) == (0.01, "")
+
+
+@pytest.mark.parametrize(("scale", "warnings"), [(1.0, 0), (0.1, 1)])
+def test_a_step_that_overwrites_the_applied_rate_is_named_once(scale, warnings, caplog):
+    class Scheduled(torch.optim.SGD):
+        def step(self):
+            self.param_groups[0]["lr"] = 0.5
+            super().step()
+
+    trained(lambda x: Scheduled(x, 0.5), {"lr_scale": scale})
+    assert caplog.text.count("Scheduled sets its learning rate") == warnings
+
+
+def test_an_optimizer_that_the_rules_cannot_reach_is_unknown():
+    adafactor = partial(transformers.Adafactor, one_weight())
+    assert kind_of(adafactor(lr=0.1, relative_step=False)).is_known
+    assert not kind_of(adafactor()).is_known  # It has no learning rate.
+    assert not kind_of(SimpleNamespace(optim=Renamed(one_weight()))).is_known  # It has no hooks.
+    parts = [Renamed(one_weight()), NoAdam(one_weight())]
+    assert not kind_of(SimpleNamespace(optimizers=parts)).is_known
+
+
+def test_sgd_beside_adam_and_a_kept_unknown_optimizer_make_room_for_the_outer_gain():
+    sgd, unknown = torch.optim.SGD(first := one_weight(), 1.0), NoAdam(second := one_weight())
+    hooked(SimpleNamespace(optimizers=[Renamed(one_weight()), sgd])).include(unknown)
+    sgd.step()
+    unknown.step()
+    assert [-first[0][0, 0].item(), -second[0][0, 0].item()] == pytest.approx([0.25, 0.09])
+
+
+@pytest.mark.parametrize(("name", "decay"), [("Adam8bit", 0.1), ("AdamW8bit", 0.05)])
+def test_torchaos_decay_is_divided_only_if_it_is_no_part_of_the_gradient(name, decay):
+    make = getattr(pytest.importorskip("torchao.optim"), name)
+    hooks = hooked(inner := make([torch.zeros(1)], weight_decay=0.1))
+    inner.step()
+    assert hooks.last_values()["applied_weight_decay"] == decay
+
+
+class Sharded(torch.optim.Optimizer):
+    """Holds its optimizer as ZeroRedundancyOptimizer does."""
+
+    def __init__(self, weights):
+        self.optim = torch.optim.AdamW(weights, 0.1)
+        super().__init__(weights, self.optim.defaults)
+
+    def step(self):
+        pass
+
+
+@pytest.mark.parametrize("make", [NoAdam, Sharded, partial(torch.optim.AdamW, lr=0.1)])
+def test_the_limit_of_a_stored_job_fades_out_with_every_optimizer_that_had_it(make):
+    stored = {"inner_gain": 1.0, "outer_lr": 0.71, "outer_momentum": 0.8, "outer_gain": 3.55}
+    chosen = UNAIDED | {"outer_lr": 1.0, "outer_momentum": 0.5}
+    plan = former_auto.blended(chosen, {former_auto.KEY: [stored, 7]}, 7)
+    hooks = hooked(inner := make(one_weight()), plan)
+    inner.step()
+    assert hooks.last_values()["applied_lr"] == pytest.approx(0.1 / 3.55, rel=0.05)
 
 
 def test_the_applied_rate_reaches_the_report_and_the_metrics():
