@@ -26,11 +26,13 @@ from variants import full
 pytestmark = pytest.mark.simulation
 
 SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
-RACES = (116, 165)
-"""Two joiners wait for late members, and a holder publishes while a joiner reads its manifest."""
+TWO_JOINERS = 116
+"""In this history two joiners need the kept objects of members that are all late."""
 
 
-@pytest.mark.parametrize("seed", [*range(SEEDS), *RACES, *map(full, range(SEEDS, SEEDS + 100))])
+@pytest.mark.parametrize(
+    "seed", [*range(SEEDS), TWO_JOINERS, *map(full, range(SEEDS, SEEDS + 100))]
+)
 def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 
@@ -79,6 +81,10 @@ def keeps_dropped_steps_in_kept_objects(patch):
 
 def overwrites_large_objects_at_once(patch):
     patch.setattr("atoll.job.keeping.kept_sync._TRIES", 0)
+
+
+def gives_up_a_manifest_at_once(patch):
+    patch.setattr("atoll.state.attachments._MANIFEST_TRIES", 1)
 
 
 def keeps_dropped_steps_in_large_objects(patch):
@@ -163,6 +169,7 @@ FAULTS = {
     only_one_serves_large_objects: ("kept objects", [replace(JOINS, seed=n) for n in range(30)]),
     keeps_dropped_steps_in_kept_objects: ("kept objects", [BLACKOUT]),
     overwrites_large_objects_at_once: ("kept objects", [LATE_JOINER]),
+    gives_up_a_manifest_at_once: ("kept objects", [drawn(165)]),
     keeps_dropped_steps_in_large_objects: ("kept objects", [BLACKOUT]),
     records_no_restart_from_round_0: (
         "each sample once",
