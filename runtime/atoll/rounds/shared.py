@@ -215,7 +215,7 @@ class SharedOuter(JobState):
                     after.entries,
                     exchanged.result,
                     alone=len(exchanged.members) == 1,
-                    is_awaited=self.session.has_joiners,
+                    is_awaited=self._is_missed(exchanged.members),
                     begin=self.right_of_way.yield_,
                     changed=staged.changed,
                     unread=[*map(self.kinds.index, self._step.unread(staged.changed))],
@@ -269,13 +269,17 @@ class SharedOuter(JobState):
         self, result: torch.Tensor | Callable[[], torch.Tensor], members: Sequence[PeerId]
     ) -> torch.Tensor | None:
         """Returns a host copy of an exchange's result if an island may want to replay it."""
-        session = self.session
-        has_joiners = session.has_joiners or bool(set(session.view.ids) - set(members))
+        has_joiners, bandwidth = self._is_missed(members), self.session.line_bytes_per_s
         if self._past is None or not self._past.are_wanted(
-            members, has_joiners=has_joiners, line_bytes_per_s=session.line_bytes_per_s
+            members, has_joiners=has_joiners, line_bytes_per_s=bandwidth
         ):
             return None
         return copied(result() if callable(result) else result)
+
+    def _is_missed(self, members: Sequence[PeerId]) -> bool:
+        """Returns whether a joiner needs the result of an op among these members. It may have
+        entered the view while that op was running."""
+        return self.session.has_joiners or bool(set(self.session.view.ids) - set(members))
 
     def watch_joiners(self) -> None:
         """Notes how much the joiners have fetched. Call it after every step."""

@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 from dataclasses import replace
 
 import pytest
@@ -52,6 +53,16 @@ def test_after_a_rollback_the_job_waits_for_a_site_that_has_its_round(monkeypatc
     monkeypatch.setattr("atoll.membership.newest_state.on_rollback", lambda *_: None)
     with pytest.raises(CheckpointError, match="rolled back to round 3, which is not in"):
         run(history)
+
+
+def test_a_joiner_replays_the_op_during_which_it_entered_the_view(caplog):
+    """The members wait meanwhile, so it must not fetch that fragment whole."""
+    caplog.set_level("INFO", "atoll")
+    join = Fault(kind="join", round=1, delay_s=0.2)
+    options = {"delay_steps": 1}
+    run(History(method="StreamingDiLoCo", options=options, faults=(join,), packing_s=0.25))
+    fetched = [int(count) for count in re.findall(r"fetched (\d+) bytes", caplog.text)]
+    assert [count > 0 for count in fetched[-2:]] == [True, False]
 
 
 def keeps_the_last_mean(patch):
