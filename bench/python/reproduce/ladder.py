@@ -15,13 +15,28 @@ Runs = dict[tuple[str, float], dict[int, Result]]
 
 
 def table(folder: Path) -> str:
-    """Returns a row for each arm of several islands that has results in the folder."""
-    rows = [row for rung in LADDER for row in _rows(rung, read(folder / f"{rung}.jsonl"))]
+    """Returns two tables of the results in the folder. The first has a row for each arm of several
+    islands. The second compares the sides wherever both have run at the same learning rate."""
+    pairs = [(rung, *one) for rung in LADDER for one in _sides(read(folder / f"{rung}.jsonl"))]
+    best = [[rung, label, *_at_best(alone, own)] for rung, label, alone, own in pairs]
+    same = [
+        [rung, *row]
+        for rung, label, alone, own in pairs
+        if label == "line-30"
+        for row in _at_same(alone, own)
+    ]
     titles = "rung | run | seeds | one site | learning rates | Auto | learning rates | above it"
-    return f"| {titles} |\n{'|---' * 8}|\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    more = "rung | the same learning rate | one site | Auto | above it"
+    return f"{_table(titles, best)}\n{_table(more, same)}"
 
 
-def _rows(rung: str, results: list[Result]) -> Iterator[list[str]]:
+def _table(titles: str, rows: list[list[str]]) -> str:
+    head = f"| {titles} |\n{'|---' * (titles.count('|') + 1)}|\n"
+    return head + "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def _sides(results: list[Result]) -> Iterator[tuple[str, Runs, Runs]]:
+    """Yields each arm of several islands, the runs of one site with its optimizer, and its own."""
     runs: Runs = defaultdict(dict)
     for one in results:
         runs[one["trial"]["label"], one["trial"]["lr"]][one["trial"]["seed"]] = one
@@ -34,19 +49,38 @@ def _rows(rung: str, results: list[Result]) -> Iterator[list[str]]:
             if family_of(other.inner) == arm.inner
         }
         if own and alone:
-            sides = [_best(alone), _best(own)]
-            seeds = sorted(sides[0][1].keys() & sides[1][1].keys())
-            losses = [fmean(loss_of(by_seed[seed]) for seed in seeds) for _, by_seed in sides]
-            cells = []
-            for tried, (rate, by_seed), loss in zip((alone, own), sides, losses, strict=True):
-                right = [by_seed[seed]["accuracy"] for seed in seeds if "accuracy" in by_seed[seed]]
-                rates = sorted({one for _, one in tried})
-                cells += [
-                    f"{loss:.3f}" + (f", {100 * fmean(right):.1f} % right" if right else ""),
-                    ", ".join(f"**{one:g}**" if one == rate else f"{one:g}" for one in rates),
-                ]
-            gap = f"{100 * (losses[1] / losses[0] - 1):.1f} %"
-            yield [rung, label, str(len(seeds)), *cells, gap]
+            yield label, alone, own
+
+
+def _at_best(alone: Runs, own: Runs) -> list[str]:
+    sides = [_best(alone), _best(own)]
+    seeds = sorted(sides[0][1].keys() & sides[1][1].keys())
+    losses = [fmean(loss_of(by_seed[seed]) for seed in seeds) for _, by_seed in sides]
+    cells = []
+    for tried, (rate, by_seed), loss in zip((alone, own), sides, losses, strict=True):
+        right = [by_seed[seed]["accuracy"] for seed in seeds if "accuracy" in by_seed[seed]]
+        rates = sorted({one for _, one in tried})
+        cells += [
+            f"{loss:.3f}" + (f", {100 * fmean(right):.1f} % right" if right else ""),
+            ", ".join(f"**{one:g}**" if one == rate else f"{one:g}" for one in rates),
+        ]
+    return [str(len(seeds)), *cells, _gap(*losses)]
+
+
+def _at_same(alone: Runs, own: Runs) -> Iterator[list[str]]:
+    """Yields a row for each learning rate at which both sides have run with seed 0."""
+    for rate in sorted({rate for _, rate in own}):
+        losses = [
+            [loss_of(seeds[0]) for (_, one), seeds in side.items() if one == rate and 0 in seeds]
+            for side in (alone, own)
+        ]
+        if all(losses):
+            site, auto = map(min, losses)
+            yield [f"{rate:g}", f"{site:.3f}", f"{auto:.3f}", _gap(site, auto)]
+
+
+def _gap(site: float, auto: float) -> str:
+    return f"{100 * (auto / site - 1):.1f} %"
 
 
 def _best(runs: Runs) -> tuple[float, dict[int, Result]]:

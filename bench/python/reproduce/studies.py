@@ -219,9 +219,10 @@ def _of_width(width: int) -> Scale:
     return replace(_SMALL, model=shape, batch=16, steps=2400, held_out=1024, evaluations=1)
 
 
+_MUON = ("data-parallel-muon", "line-30-muon")
 LADDER = {
-    "width-64": _rung(_of_width(64), 8e-3, "line-10", "line-30-eight", "line-30-kills"),
-    "width-128": _rung(_of_width(128), 4e-3, "data-parallel-muon", "line-30-muon"),
+    "width-64": _rung(_of_width(64), 8e-3, "line-10", "line-30-eight", "line-30-kills", *_MUON),
+    "width-128": _rung(_of_width(128), 4e-3),
     "width-256": _rung(_of_width(256), 2e-3),
     "width-512": _rung(_of_width(512), 1e-3, seeds=1),
     "width-768": _rung(_of_width(768), 1e-3, seeds=1),
