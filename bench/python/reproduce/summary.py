@@ -68,7 +68,7 @@ def table(results: Sequence[Result]) -> str:
         f"torch {first['torch']}. The loss starts at "
         f"{fmean(one['curve'][0][2] for one in results):.3f}.",
         "",
-        f"| run | islands | inner rate | seed | loss | {compared} | rounds | MB sent "
+        f"| run | islands | learning rate | seed | loss | {compared} | rounds | MB sent "
         "| times less |",
         "|---" * 9 + "|",
     ]
