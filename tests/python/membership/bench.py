@@ -114,12 +114,12 @@ class Bench:
         fields: dict[str, object] = {"job": "reef", "peer": peer_id(name), "island": name}
         self.send(name, Register(software_version="1", **{**fields, **changes}))  # type: ignore[arg-type]
 
-    def join(self, name: str, others: str) -> None:
+    def join(self, name: str, others: str, offers: int = 0) -> None:
         """Registers, listens, links with the others (both ways) and is ready."""
         self.register(name)
         self.send(name, Listening(endpoints=(Endpoint(host="h", port=1),)))
         self.link(name + others)
-        self.send(name, Ready())
+        self.send(name, Ready(round=offers))
 
     def link(self, names: str) -> None:
         """Makes all these peers report links with one another."""

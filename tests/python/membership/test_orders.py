@@ -71,7 +71,7 @@ def test_a_rollback_publishes_only_the_orders_that_take_effect_again(last):
     bench.events.clear()
 
     bench.drive(Order(kind="rollback", values={"to": 4}, author="ann"))
-    bench.join("b", "")
+    bench.join("b", "", offers=4)
     bench.wait(0.3, beating="b")
     bench.all_installed("b", bench.machine.view.epoch)
     bench.send("b", CourseNews(settings={}, round=4, log=(log[0],), obeyed=1))
