@@ -140,7 +140,9 @@ def test_a_rollback_at_one_site_wins_over_the_newer_rounds_of_another(tmp_path, 
 def test_a_running_job_goes_back(tmp_path, kind, flags):
     start = "rounds = 12 if int(os.environ['ATOLL_RESTART']) else rounds"
     flags, skips = f"--islands=2 --max-restarts=0 {flags}", kind == "StreamingDiLoCo"
-    with Run(tmp_path, kind, FOREVER, flags, start=start, step="time.sleep(0.02)") as run:
+    # Round 10 stays the only checkpoint, however long the commands take to start.
+    options = {"start": start, "step": "time.sleep(0.02)", "CHECKPOINT_INTERVAL_S": 3600}
+    with Run(tmp_path, kind, FOREVER, flags, **options) as run:
         run.until(lambda: run.round > 14)
         run.until(lambda: "one of: 10" in atoll("rollback", run.address, "--to=9").stderr)
         done = atoll("rollback", run.address, *["--skip-data"] * skips)
