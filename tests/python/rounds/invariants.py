@@ -247,9 +247,9 @@ class Invariants(logging.Handler):
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")
         if may_be_late or not rounds.has_ledger:
             return  # These islands only estimate the job's steps.
-        if rounds.shared.kept_sync.is_missing:
-            return  # Its large objects come a round later, and replace these.
         counts, steps = (schedule.last_epoch, int(average.steps[0])), rounds.pilot.position.steps
+        if "average" in rounds.shared.kept_sync._missing:  # The job's comes a round later.
+            counts = counts[:1]
         # A checkpoint is taken when its round's last result arrives, some steps into the next.
         lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)
         self._lead = max(self._lead, lead)
