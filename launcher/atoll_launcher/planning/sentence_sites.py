@@ -58,7 +58,7 @@ _SPELLINGS = {
     r"(?<=\d) ?(?:gb|gig)e\b": "gbit",
     rf"(?<=\d)[ -]?(g|m)(?:b|igs?|egs?)?(?= (?:{_OF_A_LINK}|{_DIRECTED}|symmetric\w*)\b)": r"\1bit",
     r"(?<=\d) ?(?:mb(?-i:PS)|(?-i:Mbs))\b": "mbit",
-    r"\b\d+ ?(?:[-\u2013]|to) ?(?=\d+ ?ms\b)": "",  # Of a range, the worse end counts.
+    r"\b\d+ ?(?:[-\u2013]|to) ?(?=\d+ ?ms\b)": "",  # The plan takes a range's worse end.
     rf"(?<![\w.])({NUMBER})(?:[-\u2013]| to ){NUMBER}(?= ?{_UNIT})": r"\1",
     r"\b((?:by|via|over) (?:an? )?[\d.]+)g\b(?! tok)": r"\1gbit",
 }
