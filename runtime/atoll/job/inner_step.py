@@ -134,6 +134,7 @@ class _Hooks:
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
         self._damped: list[tuple[Group, float]] = []
         self._tensors: dict[tuple[int, str], torch.Tensor] = {}
+        self._products: dict[int, tuple[int, torch.Tensor, float]] = {}  # see `_before_change`
         self._eager = cast("Any", torch.compiler).disable
         self._before = optimizer.register_step_pre_hook(self._eager(self._before_step))
         self._after = optimizer.register_step_post_hook(self._eager(self._after_step))
@@ -218,7 +219,17 @@ class _Hooks:
 
         if not torch.is_tensor(rate) or rate.requires_grad:
             return rate * factor
-        return torch.mul(rate, factor, out=self._tensor_for(number, "lr", rate))
+        held = torch.mul(rate, factor, out=self._tensor_for(number, "lr", rate))
+        self._products[id(held)] = held._version, rate, factor
+        return held
+
+    def _before_change(self, used: Any) -> Any:
+        """Returns an applied value, or what it was before the step changed its tensor in place.
+        The tensor's version tells that without waiting for an accelerator."""
+        if id(used) not in self._products:
+            return used
+        version, rate, factor = self._products[id(used)]
+        return used if used._version == version else rate * factor
 
     def _like_own(self, number: int, own: Sequence[Any], betas: Sequence[Any]) -> tuple[Any, ...]:
         """Returns the applied betas, as tensors where the script's are."""
@@ -229,9 +240,12 @@ class _Hooks:
 
     def _tensor_for(self, number: int, name: str, own: torch.Tensor) -> torch.Tensor:
         """A group always gets the same tensors, which a compiled step may know by their address."""
+        import torch
+
         held = self._tensors.get((number, name))
         if held is None or (held.device, held.dtype) != (own.device, own.dtype):
-            held = self._tensors[number, name] = own.new_empty(own.shape)
+            with torch.inference_mode(False):  # Otherwise it would have no version.
+                held = self._tensors[number, name] = own.new_empty(own.shape)
         return held
 
     def _count_ramp(self) -> int:
@@ -263,9 +277,9 @@ class _Hooks:
     def _has_set_rate(self) -> bool:
         """Returns whether the step has replaced a scaled learning rate by an unscaled one."""
         return any(
-            own != used and _unscaled(new, own, used) is new
+            own != was and _unscaled(new, own, was) is new
             for group, key, own, used in self._replaced
-            if key == "lr" and (new := group[key]) is not used
+            if key == "lr" and (new := group[key]) is not (was := self._before_change(used))
         )
 
     def _with_own_values(self, optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
@@ -281,8 +295,12 @@ class _Hooks:
             group, key, own, used = self._replaced.pop()
             if own is None:
                 del group[key]
+            elif (new := group[key]) is (was := self._before_change(used)):
+                group[key] = own
             else:
-                group[key] = own if group[key] is used else _unscaled(group[key], own, used)
+                value = _unscaled(new, own, was)
+                group[key] = own.copy_(value) if new is used else value
+        self._products.clear()
 
 
 def _correct_momentum(optimizer: torch.optim.Optimizer, group: Group, weight: float) -> None:

@@ -259,6 +259,34 @@ def test_a_step_that_overwrites_the_applied_rate_is_named_once(scale, warnings, 
     assert caplog.text.count("Scheduled sets its learning rate") == warnings
 
 
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_a_step_that_decays_a_tensors_rate_in_place_keeps_its_schedule(mode, caplog):
+    class Decaying(torch.optim.SGD):
+        def step(self):
+            super().step()
+            self.param_groups[0]["lr"].mul_(0.99)
+
+    rate = torch.tensor(0.5)
+    moves, inner = trained(
+        lambda x: Decaying(x, rate),
+        {"lr_scale": 0.1},
+        lambda inner, set_gradient: (set_gradient(), mode()(inner.step)()),
+    )
+    rates = 0.1 * 0.5 * 0.99 ** torch.arange(len(GRADIENTS))
+    torch.testing.assert_close(moves, rates[:, None] * GRADIENTS)
+    assert (inner.param_groups[0]["lr"] is rate, caplog.text) == (True, "")
+
+
+def test_a_step_that_fills_a_tensors_rate_is_named(caplog):
+    class Scheduled(torch.optim.SGD):
+        def step(self):
+            self.param_groups[0]["lr"].fill_(0.3)
+            super().step()
+
+    trained(lambda x: Scheduled(x, torch.tensor(0.5)), {"lr_scale": 0.1})
+    assert caplog.text.count("Scheduled sets its learning rate") == 1
+
+
 def test_an_optimizer_that_the_rules_cannot_reach_is_unknown():
     adafactor = partial(transformers.Adafactor, one_weight())
     assert kind_of(adafactor(lr=0.1, relative_step=False)).is_known
