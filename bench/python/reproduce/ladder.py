@@ -20,13 +20,12 @@ def table(folder: Path) -> str:
     pairs = [(rung, *one) for rung in LADDER for one in _sides(read(folder / f"{rung}.jsonl"))]
     best = [[rung, label, *_at_best(alone, own)] for rung, label, alone, own in pairs]
     same = [
-        [rung, *row]
+        [rung, cell]
         for rung, label, alone, own in pairs
-        if label == "line-30"
-        for row in _at_same(alone, own)
+        if label == "line-30" and (cell := "; ".join(_at_same(alone, own)))
     ]
     titles = "rung | run | seeds | one site | learning rates | Auto | learning rates | above it"
-    more = "rung | the same learning rate | one site | Auto | above it"
+    more = "rung | Auto above one site, by the learning rate that both have"
     return f"{_table(titles, best)}\n{_table(more, same)}"
 
 
@@ -48,12 +47,13 @@ def _sides(results: list[Result]) -> Iterator[tuple[str, Runs, Runs]]:
             if (other := ON_LADDER.get(key[0])) and other.islands == 1
             if family_of(other.inner) == arm.inner
         }
-        if own and alone:
+        if _seeds(own) & _seeds(alone):
             yield label, alone, own
 
 
 def _at_best(alone: Runs, own: Runs) -> list[str]:
-    sides = [_best(alone), _best(own)]
+    first = min(_seeds(alone) & _seeds(own))
+    sides = [_best(alone, first), _best(own, first)]
     seeds = sorted(sides[0][1].keys() & sides[1][1].keys())
     losses = [fmean(loss_of(by_seed[seed]) for seed in seeds) for _, by_seed in sides]
     cells = []
@@ -67,24 +67,26 @@ def _at_best(alone: Runs, own: Runs) -> list[str]:
     return [str(len(seeds)), *cells, _gap(*losses)]
 
 
-def _at_same(alone: Runs, own: Runs) -> Iterator[list[str]]:
-    """Yields a row for each learning rate at which both sides have run with seed 0."""
+def _at_same(alone: Runs, own: Runs) -> Iterator[str]:
+    """Yields each learning rate at which both sides have run with seed 0, and its gap."""
     for rate in sorted({rate for _, rate in own}):
         losses = [
             [loss_of(seeds[0]) for (_, one), seeds in side.items() if one == rate and 0 in seeds]
             for side in (alone, own)
         ]
         if all(losses):
-            site, auto = map(min, losses)
-            yield [f"{rate:g}", f"{site:.3f}", f"{auto:.3f}", _gap(site, auto)]
+            yield f"{rate:g}: {_gap(*map(min, losses))}"
 
 
 def _gap(site: float, auto: float) -> str:
     return f"{100 * (auto / site - 1):.1f} %"
 
 
-def _best(runs: Runs) -> tuple[float, dict[int, Result]]:
-    """Returns the learning rate and the results of what does best with the first seed."""
-    first = min(seed for by_seed in runs.values() for seed in by_seed)
-    key = min((key for key in runs if first in runs[key]), key=lambda x: loss_of(runs[x][first]))
+def _seeds(runs: Runs) -> set[int]:
+    return {seed for by_seed in runs.values() for seed in by_seed}
+
+
+def _best(runs: Runs, seed: int) -> tuple[float, dict[int, Result]]:
+    """Returns the learning rate and the results of what does best with that seed."""
+    key = min((key for key in runs if seed in runs[key]), key=lambda x: loss_of(runs[x][seed]))
     return key[1], runs[key]

@@ -221,12 +221,12 @@ def _of_width(width: int) -> Scale:
 
 _MUON = ("data-parallel-muon", "line-30-muon")
 LADDER = {
-    "width-64": _rung(_of_width(64), 8e-3, "line-10", "line-30-eight", "line-30-kills", *_MUON),
-    "width-128": _rung(_of_width(128), 4e-3),
+    "width-64": _rung(_of_width(64), 16e-3, "line-10", "line-30-eight", "line-30-kills", *_MUON),
+    "width-128": _rung(_of_width(128), 8e-3),
     "width-256": _rung(_of_width(256), 2e-3),
-    "width-512": _rung(_of_width(512), 1e-3, seeds=1),
-    "width-768": _rung(_of_width(768), 1e-3, seeds=1),
-    "kinds": _rung(replace(_of_width(64), has_kinds=True, text_mb=8), 8e-3, "line-30-apart"),
+    "width-512": _rung(_of_width(512), 5e-4, seeds=1),
+    "width-768": _rung(_of_width(768), 5e-4, seeds=1),
+    "kinds": _rung(replace(_of_width(64), has_kinds=True, text_mb=8), 16e-3, "line-30-apart"),
     "sections": _rung(_SECTIONS, 1e-3, "line-30-apart"),
     "sections-lora": _rung(replace(_SECTIONS, model="lora"), 4e-3),
 }

@@ -38,6 +38,7 @@ def test_the_ladder_takes_the_stronger_baseline_and_the_seeds_of_both_sides(tmp_
         ("data-parallel-muon", 0.01): [1.5],
         ("line-30", 0.01): [2.255, 2.155],
         ("line-30", 0.04): [3.0],
+        ("line-30-muon", 0.01): [None, 1.6],  # The sides have no seed in common.
     }
     results = (
         {
@@ -47,11 +48,12 @@ def test_the_ladder_takes_the_stronger_baseline_and_the_seeds_of_both_sides(tmp_
         }
         for (label, lr), by_seed in losses.items()
         for seed, loss in enumerate(by_seed)
+        if loss
     )
     (tmp_path / "width-64.jsonl").write_text("".join(f"{json.dumps(one)}\n" for one in results))
     code = f"import ladder, pathlib; print(ladder.table(pathlib.Path({str(tmp_path)!r})))"
     text = subprocess.check_output([sys.executable, "-c", code], cwd=STUDY.parent, text=True)
     assert [line for line in text.splitlines() if "width-64" in line] == [
         "| width-64 | line-30 | 2 | 2.100 | 0.01, **0.02** | 2.205 | **0.01**, 0.04 | 5.0 % |",
-        "| width-64 | 0.01 | 2.050 | 2.255 | 10.0 % |",
+        "| width-64 | 0.01: 10.0 % |",
     ]
