@@ -90,7 +90,7 @@ ON_LADDER = {
     "data-parallel": _DATA_PARALLEL,
     "data-parallel-damped": replace(_DATA_PARALLEL, inner="damped"),
     "data-parallel-muon": ARMS["data-parallel-muon"],
-    **{name: ON_LINES[name] for name in ("line-10", "line-30", "line-30-eight", "line-30-kills")},
+    **{f"line-{one}": ON_LINES[f"line-{one}"] for one in (10, 30, 100, "30-eight", "30-kills")},
     "line-30-muon": replace(_line(30), inner="muon"),
     "line-30-apart": replace(_line(30), apart=0.9),
 }
@@ -219,9 +219,10 @@ def _of_width(width: int) -> Scale:
     return replace(_SMALL, model=shape, batch=16, steps=2400, held_out=1024, evaluations=1)
 
 
+_VARIANTS = ("line-10", "line-100", "line-30-eight", "line-30-kills")
 _MUON = ("data-parallel-muon", "line-30-muon")
 LADDER = {
-    "width-64": _rung(_of_width(64), 16e-3, "line-10", "line-30-eight", "line-30-kills", *_MUON),
+    "width-64": _rung(_of_width(64), 16e-3, *_VARIANTS, *_MUON),
     "width-128": _rung(_of_width(128), 8e-3),
     "width-256": _rung(_of_width(256), 2e-3),
     "width-512": _rung(_of_width(512), 5e-4, seeds=1),

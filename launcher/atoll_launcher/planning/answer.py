@@ -279,7 +279,7 @@ def _loss(answer: Answer) -> str:
         return text
     beyond = list(_extrapolations(answer))
     return (
-        f"{text}, by atoll's runs of {loss_cost.STUDY_PARAMS / 1e6:.2g}M parameters"
+        f"{text}, by atoll's runs of up to {loss_cost.STUDY_PARAMS / 1e6:.2g}M parameters"
         + " and the trend of arXiv 2503.09799" * (answer.question.size < 1)
         + f", extrapolated to {_listed(beyond)}" * bool(beyond)
     )

@@ -26,17 +26,17 @@ class Row:
 AUTO_ROWS = (
     Row(4, 1, 0.0, 0.023),
     Row(4, 10, 0.0, 0.023),
-    Row(4, 30, 0.020, 0.040),
-    Row(4, 100, 0.058, 0.077),
-    Row(8, 30, 0.039, 0.083),
+    Row(4, 30, 0.020, 0.035),
+    Row(4, 100, 0.058, 0.088),
+    Row(8, 30, 0.039, 0.072),
 )
-"""At 30 steps the high is the ladder's, and the low is the first model's of `_PUBLISHED`. The other
-rows are from the studies `lines` and `small` with releases 0.2 and 0.3.
+"""The highs cover the ladder's pretraining, and the third row's low is the ladder's too. The other
+lows are from the studies `lines` and `small` with releases 0.2 and 0.3.
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
-STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 459_392
+STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 14_552_832
 
-_OTHER_MODELS = 2.3
-"""The ladder's `sections` with classes apart has lost this many times as much as `width-128`."""
+_OTHER_MODELS = 1.5
+"""At the learning rate that suits one site, the ladder has lost up to 1.3 times the rows' highs."""
 _BEYOND = 2 / 3
 """Beyond the last row the cost grows with this power of the steps, as between Auto's budgets."""
 _BY_TOKENS = 15.0
