@@ -35,8 +35,9 @@ lows are from the studies `lines` and `small` with releases 0.2 and 0.3.
 Those of `STUDY_ISLANDS` come first and ascend. The others ascend in their islands."""
 STUDY_ISLANDS, STUDY_STEPS, STUDY_PARAMS = 4, 2400, 14_552_832
 
-_OTHER_MODELS = 1.5
-"""At the learning rate that suits one site, the ladder has lost up to 1.3 times the rows' highs."""
+_OTHER_MODELS = 2.3
+"""At the learning rate that suits one site, the ladder has lost up to 1.3 times the rows' highs.
+The rest is a margin for models unlike the ladder's."""
 _BEYOND = 2 / 3
 """Beyond the last row the cost grows with this power of the steps, as between Auto's budgets."""
 _BY_TOKENS = 15.0

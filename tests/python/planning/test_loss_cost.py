@@ -19,6 +19,11 @@ def test_a_measured_run_gets_its_row(row, monkeypatch):
     assert not list(loss_cost.extrapolations(params=STUDY_PARAMS, steps=STUDY_STEPS, **setting))
 
 
+def test_the_range_has_the_larger_model():
+    assert cost(steps=1500).low < 0.05 < 0.064 < cost(steps=1500).high
+    assert cost().low < 0.071 < cost().high
+
+
 def test_the_range_has_the_ladders_runs_at_the_learning_rate_of_one_site():
     assert cost().low < 0.0203 < 0.044 < cost().high  # widths of 512 and 256
     assert cost(steps=600).low < 0.098 < 0.131 < cost(steps=600).high  # all weights, and LoRA
