@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -310,6 +311,11 @@ def check_accelerator(accelerator: Accelerator) -> None:
         raise MisuseError(
             f"{kind} keeps its own copy of the weights, which exchanges would not reach; use DDP "
             "or FSDP2 inside an island"
+        )
+    if accelerator.num_processes == 1 < int(os.environ.get("WORLD_SIZE", "1")):
+        logger.warning(
+            "Accelerate has not connected this island's processes, so each takes all of the "
+            "island's batches and none averages its gradients; on CPUs, set ACCELERATE_USE_CPU=1"
         )
 
 

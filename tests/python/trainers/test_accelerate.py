@@ -93,3 +93,15 @@ def test_a_plateau_is_kept_beside_the_scripts_own_objects(tmp_path):
             plateau.step(1.0)
             parts[1].step()
     assert plateau.num_bad_epochs == 7
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_processes_that_accelerate_has_not_connected_are_named(processes, monkeypatch, caplog):
+    from accelerate import Accelerator
+
+    from atoll.trainers.accelerate import check_accelerator
+
+    accelerator = Accelerator(cpu=True)
+    monkeypatch.setenv("WORLD_SIZE", str(processes))
+    check_accelerator(accelerator)
+    assert ("ACCELERATE_USE_CPU=1" in caplog.text) == (processes > 1)

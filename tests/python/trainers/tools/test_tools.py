@@ -67,6 +67,7 @@ class Tool:
             "PYTHONPATH": f"{library.parent}:{ROOT / 'launcher'}:.",
             "HF_HUB_OFFLINE": "1",
             "DO_NOT_TRACK": "1",
+            "ACCELERATE_USE_CPU": "1",
         }
         tool_site.save_model(self.model)
         self.plain = tool_site.make_site(folder / "plain", name, self.model, accumulate=4)
