@@ -37,6 +37,7 @@ from atoll.trainers import final_model
 from atoll.trainers.kept_state import KeptState, Part, Values
 from atoll.trainers.loaders import gathered
 from atoll.trainers.schedules import MovableSchedule, rates_part
+from atoll.training.job.extra_state.kept import LOADED
 from atoll.training.job.extra_state.schedules import counts_steps, rates_of, schedules_in, set_rates
 
 if TYPE_CHECKING:
@@ -205,15 +206,18 @@ class TrainerRounds:
         self._planned = int(steps) if 1 <= steps < math.inf else 0
         self.job_steps = self._planned
         """The job's length with the islands that it began with; 0 if unknown."""
-        options = {"resume_from": resumed} | self._options if resumed else dict(self._options)
+        options = dict(self._options)
         kept = [one for one in schedules if hasattr(one, "patience")]
         given = dict(options.get("keep") or {})
         own = {id(getattr(one, "scheduler", one)) for one in given.values()}
-        more = {f"schedule {at}": one for at, one in enumerate(kept) if id(one) not in own}
+        plateaus = {f"schedule {at}": one for at, one in enumerate(kept) if id(one) not in own}
         self.kept = state or KeptState()
-        more |= {name: one for name, one in (keep or {}).items() if id(one) not in own}
-        if more := more | self.kept.keep:
+        more = {name: one for name, one in (keep or {}).items() if id(one) not in own}
+        if more := plateaus | more | self.kept.keep:
             options["keep"] = more | given
+        if resumed:
+            loaded = (*self.kept.keep, *plateaus) if self.kept.is_stored else ()
+            options.setdefault("resume_from", {**resumed, LOADED: loaded})
         named = schedules_in(options.get("keep") or {})
         self.note_schedules(one for one in schedules if one not in named)
         self._session = self.join()

@@ -88,6 +88,7 @@ def test_a_trainers_own_resume_has_the_state_too_and_skips_a_cut_checkpoint(libr
         job = with_faults(plain, Fault(kind="kill", at=at), checkpoint_every=1000)
         assert judge(job, plain) == "same"
         assert job.lives[1].steps[0].job_steps > 0
+        assert job.lives[1].said == []
 
 
 @pytest.mark.full

@@ -107,7 +107,9 @@ class Tool:
         """The sites end with one adapter, which is as good as that of the plain run."""
         for job in jobs:
             assert job.process.wait(PATIENCE_S) == 0, job.log()[-6000:]
-            assert not re.findall(".*(?:not counted|begins? anew|different data).*", job.log())
+            assert not re.findall(
+                ".*(?:not counted|begins? anew|start fresh|different data).*", job.log()
+            )
         adapters = map(adapter_of, (self.plain, *sites))
         printed = subprocess.check_output(
             [sys.executable, tool_site.__file__, self.model, *adapters]
@@ -163,5 +165,8 @@ def test_a_job_survives_a_kill_and_resumes_from_the_tools_checkpoints(tool, tmp_
     with tool.running(sites, "--no-local-checkpoints", name="again", resumes=True) as jobs:
         tool.check_result(sites, jobs)
     rates = rates_of(palm)[before:]
-    assert len(rates) == max(checkpoints(palm)) - stored
+    sat_out = max(checkpoints(palm)) - stored - len(rates)
+    # The others pack into a stream, at whose end an island waits while the other reads its rest.
+    assert sat_out == 0 if tool.name == "llamafactory" else sat_out >= 0
+    assert stored + len(rates) >= len(rates_of(tool.plain)) - 2, "no part of an epoch is skipped"
     assert rates == sorted(rates, reverse=True), "the warm-up is not repeated"

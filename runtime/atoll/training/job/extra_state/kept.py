@@ -38,6 +38,9 @@ undone in them. That takes up to 27 ms, and twice this memory."""
 LOOP, LARGE_OF_LOOP = "atoll.loop", "atoll.loop.large"
 """The names of the objects that `loop_state` adds to the script's."""
 
+LOADED = "atoll.loaded"
+"""Under this key, `resume_from` may name the kept objects that its caller has loaded."""
+
 _BASE_LIMIT_BYTES = 64 << 20
 """The constant part of the limit on what another island may send."""
 

@@ -91,6 +91,8 @@ class KeptSync:
         self._is_new = True  # until it has had the job's objects
         self.unseeded: tuple[str, ...] = ()
         """The objects that `seed` has found no state for. A checkpoint's own state may have it."""
+        self.loaded_by_script: Collection[str] = ()
+        """The objects that came from the same file as `resume_from`."""
         self._latest: KeptSnapshot | None = None  # a fallback in case all other islands are lost
         self._captured: tuple[KeptSnapshot, ...] = ()
         self._undo: tuple[KeptSnapshot, ...] = ()  # of the same rounds, with more objects
@@ -162,7 +164,8 @@ class KeptSync:
         elif trains and self._missing:
             self.seed(None)
         self._check_return(round_)
-        fresh, self.unseeded = named(self.unseeded), ()
+        fresh = named([name for name in self.unseeded if name not in self.loaded_by_script])
+        self.unseeded = ()
         if fresh and round_ > 0 and not self._session.shard:
             logger.warning("keep: round %d begins without %s, which start fresh", round_, fresh)
         if self._missing:

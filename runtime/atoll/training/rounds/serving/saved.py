@@ -24,7 +24,13 @@ from atoll.storage.publisher.stock import Traits
 from atoll.training.island.resharding import why_not_resharded
 from atoll.training.island.vote import Topic
 from atoll.training.job import resuming
-from atoll.training.job.extra_state.kept import KeptObjects, KeptSnapshot, named, snapshot_from
+from atoll.training.job.extra_state.kept import (
+    LOADED,
+    KeptObjects,
+    KeptSnapshot,
+    named,
+    snapshot_from,
+)
 from atoll.training.job.extra_state.own_state import OwnState
 from atoll.training.job.saved_state import SavedState
 from atoll.training.rounds.serving import relayout
@@ -128,6 +134,8 @@ class SavedRounds(SavedState):
     def resume_from(self, state: Mapping[str, Any]) -> None:
         """Calls `RoundState.resume_from` with what a script or a trainer has saved. Changed
         settings take effect as after a checkpoint of atoll's."""
+        if (sync := self._server.kept_sync) is not None:
+            sync.loaded_by_script = state.get(LOADED, ())
         has_vectors, own = state.get("position") is None, self._state.settings
         values: Any = state if has_vectors else state["position"]
         if isinstance(values, int) or values.get("settings", own) == own:
