@@ -45,8 +45,8 @@ members wait for the means that it lacks when it enters."""
 _SHARING = 1.6
 """An exchange takes this much longer beside a joiner, which yields the link for 0.7 of its usual
 time and then takes two thirds."""
-_WARM_UP_ROUNDS, _FIRST_PART = 20, 0.2
-"""The inner gain rises from this part over about so many rounds. See `warm_up`."""
+_WARM_UP_STEPS, _FIRST_PART = 200, 0.2
+"""The inner gain rises from this part, over so many steps if a round has four. See `warm_up`."""
 _GROWTH = 4
 """The first timings include warm-ups, so a round is at most this many times all before it."""
 _FEWEST_ROUNDS = 20
@@ -167,11 +167,11 @@ def warm_up(now: Situation, steps: int) -> float:
     """Returns the factor on the inner gain in a round of so many `steps`.
 
     Early in a run, islands that take full steps learn different things within a round, and their
-    average is worse than each. So the gain rises over the first rounds, which are longer than a
-    script's own warm-up if the link is slow. Its mean over the run is 1, because a script with a
-    cautious learning rate needs the whole length of its steps.
+    average is worse than each. So the gain rises, for a time that grows with the root of a round's
+    steps, as the islands' drift does: 600 steps for rounds of 12. Its mean over the run is 1,
+    because a script with a cautious learning rate needs the whole length of its steps.
     """
-    rising = min(_WARM_UP_ROUNDS * (steps - _SHORT), now.length)
+    rising = min(_WARM_UP_STEPS * math.sqrt(max(0, steps + 1 - _DAMPED_STEPS)), now.length)
     if rising <= 0 or now.islands == 1 or not (now.warms_up and now.normalizes):
         return 1.0
     missing = (1 - _FIRST_PART) * max(0.0, 1 - (now.step + steps / 2) / rising)
