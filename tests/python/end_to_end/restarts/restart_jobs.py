@@ -40,6 +40,7 @@ import torch
 import atoll
 from atoll import errors
 from atoll.control.membership import events
+from atoll.control.membership.messages import Departure
 from atoll.session import opening
 from atoll.session.graceful_shutdown import SIGNALLED
 from atoll.storage.checkpoint import manifest
@@ -64,6 +65,7 @@ _COORDINATOR = {
 }
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
 _MOST_STARTS = 8
+_USER_S = 100.0
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 _LINE = re.compile(rf"{re.escape(FILE)}:(\d+)")
 
@@ -282,6 +284,12 @@ class Job(logging.Handler):
         self._stopped = [*self._running]
         self.host.post(events.StopRequested(message="the test says so"))
 
+    def _stop_if_missed(self, island: str) -> None:
+        """The island has finished during its outage, and the job says that it waits for it."""
+        status = self.host.machine.status(self.host.scheduler.now_s)
+        if not status.members and status.departed[island].reason is Departure.SILENT:
+            self.host.post(events.StopRequested(message="the user has the model"))
+
     def _resume(self) -> None:
         islands, self._stopped = self._stopped, None
         self.host.new_coordinator(min_islands=len(islands))
@@ -315,6 +323,8 @@ class Job(logging.Handler):
             where = " > ".join(f"{Path(one.filename).stem}:{one.lineno}" for one in lines)
             life.error = f"{error!r} in {where}"
             self.say(life.island, life.error)
+        if life.result:
+            self.host.scheduler.after(_USER_S, partial(self._stop_if_missed, life.island))
         self._end(life.island)
         is_over = any(one.result or one.error for one in self.lives)
         if not is_over and self._stopped is None:
