@@ -298,7 +298,9 @@ def test_a_slower_line_leaves_the_steady_step_as_it_is(cost, steps, islands):
     assert slower["inner_gain"] == pytest.approx(one["inner_gain"], rel=0.3)
 
 
-@pytest.mark.parametrize(("steps", "cost"), [(600, 30), (2400, 30), (2400, 10), (40_000, 100)])
+@pytest.mark.parametrize(
+    ("steps", "cost"), [(600, 30), (2400, 30), (2400, 10), (2400, 3), (40_000, 100)]
+)
 def test_the_gain_warms_up_and_the_run_keeps_the_length_of_its_steps(steps, cost):
     rounds = rounds_of(steps, cost, largest=1 / 16)[5:-2]
     parts = [one["inner_gain"] * outer_gain(one) / one["steady_gain"] for one in rounds]
@@ -308,7 +310,7 @@ def test_the_gain_warms_up_and_the_run_keeps_the_length_of_its_steps(steps, cost
 
 
 @pytest.mark.parametrize(
-    ("steps", "facts"), [(5, {}), (30, {"islands": 1}), (30, {"normalizes": False})]
+    ("steps", "facts"), [(3, {}), (30, {"islands": 1}), (30, {"normalizes": False})]
 )
 def test_short_rounds_a_lone_island_and_sgd_have_no_warm_up(steps, facts):
     now = recipe.Situation(**{"islands": 4, **facts}, step=9, total_steps=600, exchange_steps=1)
