@@ -109,6 +109,7 @@ def written(
         return "{" + ", ".join(f"{name!r}: {value}" for name, value in pairs.items()) + "}"
 
     kept = [idiom for idiom in idioms if idiom.name in named]
+    is_guarded = any("torch.save(" in one.after_epoch for one in kept)
     objects = [name for idiom in kept for name in idiom.objects]
     variables = [name for idiom in kept for name in idiom.variables] + objects * is_replica
     keep = ", keep={" + ", ".join(f"{n!r}: {n}" for n in objects) + "}" if objects else ""
@@ -153,6 +154,7 @@ def written(
         between = lines("after_epoch")
         if "held_out" in between:
             between = _EVALUATION.format(done=done) + between
+        between = "if session.leaving:\n    break\n" * is_guarded + between
         mark = "  # lost" * any(one.epochs for one in idioms)
         inner = f"for epoch in {epochs}:{mark}\n" + _indented(
             lines("before_epoch") + inner + "log.pause()\n" + between + "log.pause()\n"
@@ -174,6 +176,7 @@ def written(
             + inner
             + "log.pause()\n"
             + lines("after_loop")
+            + "session.leaving or " * is_guarded
             + f"log.end(by_epoch={values('at_end', done=done)}, "
             + f"exact={values('exact', model=bits)})\n"
         )

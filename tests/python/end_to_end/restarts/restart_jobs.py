@@ -78,9 +78,12 @@ class Script:
     text: str
     idioms: tuple[str, ...] = ()
 
-    def lost_lines(self, *, has_outage: bool = False) -> set[int]:
-        marks = ("# lost", "# lost in an outage")[: 1 + has_outage]
-        return {n for n, line in enumerate(self.text.splitlines(), 1) if line.endswith(marks)}
+    def lost_lines(self, kinds=()) -> set[int]:
+        """Returns those lines for a history with these kinds of faults."""
+        marks = ("# lost", "# lost in an outage")[: 1 + ("outage" in kinds)]
+        runs_on = {"sigterm", "stop"} & {*kinds} and "session.leaving" not in self.text
+        lines = enumerate(self.text.splitlines(), 1)
+        return {n for n, one in lines if one.endswith(marks) or (runs_on and "torch.save(" in one)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,6 +140,8 @@ class Life:
 
     def steps_since_entry(self) -> int:
         if self.session is None or self.session.comeback.count != self.comebacks:
+            return 0
+        if self.session.wind_down.has_halted:  # Its restart is yet to come.
             return 0
         return len(self.steps) - max(
             (n for n, one in enumerate(self.steps) if one.enters), default=0

@@ -80,7 +80,7 @@ def drawn(seed: int, plain: Job) -> History:
 
 def judge(job: Job, plain: Job) -> str:
     """Returns "same", "warned" or "refused". Raises Differs."""
-    lost = job.script.lost_lines(has_outage=any(one.kind == "outage" for one in job.struck))
+    lost = job.script.lost_lines([one.kind for one in job.struck])
     for life in job.lives:
         warned = replace(life, error="").named_lines()
         if warned - lost:

@@ -48,9 +48,10 @@ def test_a_seed_has_no_silent_difference(seed):
 
 
 ONCE_FAILED = {
-    "same": "342 2255 4056 4060 4281 4286 10000 10075 10250 10254 10420 10472 10830 20107 30006",
+    "same": "342 2255 4056 4060 4064 4281 4286 10000 10075 10250 10254 10420 10472 10830 11103 "
+    "20107 30006",
     "warned": "10161 10415 40021",
-    "refused": "4064 10104",
+    "refused": "10104",
 }
 
 
@@ -81,6 +82,12 @@ def test_the_code_between_epochs_counts_once_wherever_the_kill_strikes(loop, ste
 
 def test_early_stopping_that_leaves_in_a_finished_epoch_fails_and_names_its_line():
     assert outcome(script_of("early stopping", named=False), epoch=3, step=3) == "refused"
+
+
+@pytest.mark.parametrize(("named", "expected"), [(True, "same"), (False, "warned")])
+def test_a_file_of_an_epoch_that_a_notice_cuts_short_is_guarded_or_named(named, expected):
+    script = script_of("the last model in a file", named=named, loop="epochs")
+    assert outcome(script, "sigterm", epoch=2, step=3) == expected
 
 
 def test_a_method_that_always_has_an_exchange_in_flight_is_named():

@@ -67,6 +67,10 @@ _INDEX = (
     "or a counter that session.keep names"
 )
 _SAVES = "{0} may have saved the present model for an epoch that the job had finished before; {1}"
+_UNFINISHED = (
+    "{0} may now save the model of an unfinished epoch, because this island leaves, and no restart "
+    "undoes that; put `if session.leaving: break` before it"
+)
 _OWN_LOADER = (
     "{0} begins anew, although the job has trained before; loop over session.batches, or end the "
     "loop by outer.progress.steps"
@@ -305,6 +309,8 @@ class LoopState(Stateful):
     def on_end(self) -> None:
         if self._script.due is None:
             self._last = self.state()
+        for line in self._watched.unguarded if self._session.wind_down.has_halted else ():
+            self._report(line, _UNFINISHED.format(line))
         self._watched = Watched(line=self._watched.line, exits=self._watched.exits)
         self._is_within = False
 

@@ -57,6 +57,7 @@ class Flow:
         index: The variable that `enumerate` gives the batches, if it matters.
         exits: The lines that leave the outer loops.
         saves: The lines between epochs whose files depend on the epoch or on a carried variable.
+        unguarded: All lines between epochs that save, unless the code reads `Session.leaving`.
     """
 
     loops: list[ast.For | ast.While] = field(default_factory=list)
@@ -71,6 +72,7 @@ class Flow:
     index: dict[str, int] = field(default_factory=dict)
     exits: list[int] = field(default_factory=list)
     saves: list[int] = field(default_factory=list)
+    unguarded: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,6 +167,8 @@ def flow_of(tree: ast.Module, frame: Frame, names: Names) -> Flow:
         if is_between(line)
         and (named & varying[0] or any(_overlaps(p, conditions) for p in varying[1]))
     ]
+    if not any(getattr(one, "attr", "") == "leaving" for one in _own_nodes(region)):
+        flow.unguarded = [line for line, _, _ in whole.saves if is_between(line)]
     return flow
 
 

@@ -40,6 +40,7 @@ class Watched:
     index: dict[str, str] = field(default_factory=dict)
     exits: list[str] = field(default_factory=list)
     saves: list[str] = field(default_factory=list)
+    unguarded: list[str] = field(default_factory=list)
     line: str = ""
     """That of the outermost loop."""
     batch_loop: tuple[FrameType, ast.For | ast.While] | None = None
@@ -191,5 +192,6 @@ def _add(watched: Watched, frames: Sequence[FrameType], flow: carried.Flow) -> N
     watched.index |= {path: named(line) for path, line in flow.index.items()}
     watched.exits += [named(line) for line in flow.exits]
     watched.saves += [named(line) for line in flow.saves]
+    watched.unguarded += [named(line) for line in flow.unguarded]
     if flow.loops and not watched.line:
         watched.line = named(flow.loops[0].lineno)
