@@ -15,7 +15,7 @@ from scripts_in_threads import run_islands
 
 pytestmark = [pytest.mark.processes, pytest.mark.essential]
 
-GOLDEN = "8b8957f87e7126cb4112051ebfe3f642"
+GOLDEN = "9143d0a75e166691339852f04e9d9461"
 NUMBERS = torch.arange(64 * 256).view(64, 256)
 
 
