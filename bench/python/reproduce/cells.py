@@ -44,6 +44,11 @@ class Task:
     site: str = "data-parallel-damped"
     inner: str = "adamw"
 
+    def with_batch(self, batch: int) -> Task:
+        """Returns the task of a site that takes more steps with a smaller batch."""
+        scale = replace(self.scale, batch=batch, steps=self.scale.steps * self.scale.batch // batch)
+        return replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=self.lr / 2)
+
     def alone(self, steps: int, lr: float, seed: int) -> Trial:
         scale = replace(self.scale, steps=steps)
         return Trial(scale=scale, label=self.site, arm=ARMS[self.site], lr=lr, seed=seed)
@@ -57,14 +62,16 @@ class Cell:
         link: The steps that an exchange of the model is assumed to take.
         apart: The part of each class, or each kind of text, that lies at one site.
         is_fitted: The law is fitted on this cell. The others test it.
+        batches: Smaller batches that one site tries too, for the time to the islands' loss.
     """
 
     task: Task
     steps: int
-    link: int = 30
+    link: float = 30
     islands: int = 4
     apart: float = 0
     is_fitted: bool = False
+    batches: tuple[int, ...] = ()
 
     @property
     def name(self) -> str:
@@ -121,49 +128,42 @@ _SECTIONS = Task(
     ),
     lr=2e-3,
 )
-_LORA = Task(name="lora", scale=replace(_SECTIONS.scale, model="lora"), lr=4e-3)
 CELLS = (
     Cell(task=_BASE, steps=600, is_fitted=True),
-    Cell(task=_BASE, steps=2400),
-    Cell(task=_BASE, steps=9600, is_fitted=True),
+    Cell(task=_BASE, steps=2400, batches=(8, 4)),
     Cell(task=_BASE, steps=600, link=10),
+    Cell(task=_BASE, steps=2400, link=10, batches=(8, 4)),
     Cell(task=_BASE, steps=600, link=3, is_fitted=True),
-    Cell(task=_BASE, steps=2400, link=100),
     Cell(task=_BASE, steps=2400, link=3, is_fitted=True),
-    Cell(task=_BASE, steps=2400, link=10),
-    Cell(task=_BASE, steps=2400, islands=2, is_fitted=True),
-    Cell(task=_BASE, steps=2400, islands=8, is_fitted=True),
     Cell(task=_BASE, steps=9600, link=10),
-    Cell(task=_MUON, steps=2400),
+    Cell(task=_BASE, steps=4800, link=0.02, is_fitted=True),
+    Cell(task=_BASE, steps=600, link=10, islands=2, is_fitted=True),
+    Cell(task=_BASE, steps=600, link=10, islands=8, is_fitted=True),
+    Cell(task=_BASE, steps=2400, link=10, islands=8),
+    Cell(task=_WIDE, steps=600, link=10),
     Cell(task=_BATCH, steps=600, link=10, is_fitted=True),
-    Cell(task=_SECTIONS, steps=600),
-    Cell(task=_SECTIONS, steps=600, link=3, is_fitted=True),
-    Cell(task=_SECTIONS, steps=600, apart=0.9, is_fitted=True),
-    Cell(task=_LORA, steps=600),
-    Cell(task=_LORA, steps=600, link=3, is_fitted=True),
-    Cell(task=_KINDS, steps=2400, apart=0.9),
-    Cell(task=_BASE, steps=9600, link=3, is_fitted=True),
-    Cell(task=_MUON, steps=2400, link=10, is_fitted=True),
-    Cell(task=_WIDE, steps=2400, is_fitted=True),
-    Cell(task=_WIDE, steps=2400, link=10),
-    Cell(task=_BATCH, steps=2400),
-    Cell(task=_BASE, steps=9600, islands=2),
-    Cell(task=_BASE, steps=9600, islands=8),
-    Cell(task=_BASE, steps=19_200, is_fitted=True),
-    Cell(task=_BASE, steps=19_200, link=1),
+    Cell(task=_MUON, steps=600, link=10),
+    Cell(task=_SECTIONS, steps=600, link=10, is_fitted=True),
+    Cell(task=_KINDS, steps=600, link=10, apart=0.9),
 )
-"""In the order in which they run: three lengths on one link, and then about the cheapest first.
-The halves were chosen before any cell had run."""
+"""Longer runs and faster links, and then one cell for each thing that may change the factor. Each
+cell was given its half before it had run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """A cell's result with one seed. `site_loss` is that of one site after as many steps."""
+    """A cell's result with one seed.
+
+    Attributes:
+        site_loss: That of one site after as many tokens.
+        waiting: For what part of its steps' time the loop would wait for the link.
+    """
 
     lr: float
     rounds: int
     loss: float
     site_loss: float
+    waiting: float
     factor: Factor
 
 
@@ -174,20 +174,26 @@ class Results:
         self._by_trial = {_key(one["trial"]): one for one in results}
         self.missing: list[Trial] = []
 
-    def measure(self, cell: Cell, seed: int) -> Measurement | None:
-        """Returns the cell's result with that seed, or None if a job is missing."""
+    def measure(self, cell: Cell, seed: int, batch: int | None = None) -> Measurement | None:
+        """Returns the cell's result with that seed, or None if a job is missing. The site has the
+        islands' whole batch, unless it is given another."""
         if (lr := self.best_lr(cell.task, cell.steps)) is None:
             return None
-        alone = self.site(cell.task, cell.steps, seed)
-        result = self._find(cell.trial(lr, seed))
+        task = cell.task.with_batch(batch) if batch else cell.task
+        steps = cell.steps * cell.task.scale.batch // task.scale.batch
+        alone, result = self.site(task, steps, seed), self._find(cell.trial(lr, seed))
         if alone is None or result is None:
             return None
         islands = _end_of(result)
-        if (site := self._around(islands.loss, cell, seed, alone)) is None:
+        if (site := self._around(islands.loss, task, seed, {steps: alone})) is None:
             return None
-        factor = token_factor(islands, site)
         return Measurement(
-            lr=lr, rounds=result["rounds"], loss=islands.loss, site_loss=alone.loss, factor=factor
+            lr=lr,
+            rounds=result["rounds"],
+            loss=islands.loss,
+            site_loss=alone.loss,
+            waiting=result["waited"] / cell.steps,
+            factor=token_factor(islands, site),
         )
 
     def best_lr(self, task: Task, steps: int) -> float | None:
@@ -217,20 +223,19 @@ class Results:
         ]
         return fmean(losses) if len(losses) == len(seeds) else None
 
-    def _around(self, loss: float, cell: Cell, seed: int, alone: Run) -> list[Run] | None:
+    def _around(self, loss: float, task: Task, seed: int, runs: dict[int, Run]) -> list[Run] | None:
         """Returns the site's runs from two that miss the loss to one that reaches it, as far as the
-        task's lengths allow. `alone` has the cell's length."""
-        runs = {cell.steps: alone}
+        task's lengths allow. `runs` has one to begin with, by its steps."""
         while True:
             shortest, longest = min(runs), max(runs)
             has_two = all(at in runs and runs[at].loss > loss for at in (shortest, 2 * shortest))
             if not has_two and shortest > SHORTEST_STEPS:
                 steps = shortest // 2
-            elif min(one.loss for one in runs.values()) > loss and longest < cell.task.scale.steps:
+            elif min(one.loss for one in runs.values()) > loss and longest < task.scale.steps:
                 steps = longest * 2
             else:
                 return [runs[at] for at in sorted(runs)]
-            if (run := self.site(cell.task, steps, seed)) is None:
+            if (run := self.site(task, steps, seed)) is None:
                 return None
             runs[steps] = run
 
@@ -249,9 +254,11 @@ class Results:
 def missing(cells: Iterable[Cell], results: Iterable[Mapping[str, Any]]) -> list[Trial]:
     """Returns the jobs that can run next, in the order of the cells."""
     known = Results(results)
-    for cell in cells:
+    wanted: list[tuple[Cell, int | None]] = [(one, None) for one in cells]
+    wanted += [(one, batch) for one, _ in wanted for batch in one.batches]
+    for cell, batch in wanted:
         for seed in cell.seeds:
-            known.measure(cell, seed)
+            known.measure(cell, seed, batch)
     return known.missing
 
 

@@ -22,16 +22,44 @@ def tables(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     ]
     measured.sort(key=lambda pair: pair[1][0].rounds)
     complete = sum(len(seeds) == len(cell.seeds) for cell, seeds in measured)
-    tasks = {cell.task.name: cell.task for cell in cells}.values()
-    site_rows = [row for task in tasks for row in _site_rows(task, known)]
     titles = "cell | half | rounds | seeds | loss | above one site | token factor | range of seeds"
     parts = [
-        markdown_table("task | steps of one site | best learning rate | seeds | loss", site_rows),
-        f"{complete} of {len(cells)} cells have all their seeds.\n",
+        *[f"{complete} of {len(cells)} cells have all their seeds.\n"] * (complete < len(cells)),
         markdown_table(titles, [_cell_row(*pair) for pair in measured]),
         _laws(measured),
     ]
     return "\n".join(parts)
+
+
+def site_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
+    """Returns the runs of one site that the factors rest on."""
+    known = Results(results)
+    tasks = [one for cell in cells for one in (cell.task, *map(cell.task.with_batch, cell.batches))]
+    unique = {task.name: task for task in tasks}.values()
+    rows = [row for task in unique for row in _site_rows(task, known)]
+    return markdown_table("task | steps of one site | best learning rate | seeds | loss", rows)
+
+
+def time_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
+    """Returns how much sooner the islands reach their loss than one of them with its best batch."""
+    known, rows = Results(results), []
+    for cell in (one for one in cells if one.batches):
+        factors, waiting = {}, 0.0
+        for batch in (None, *cell.batches):
+            seeds = [one for seed in cell.seeds if (one := known.measure(cell, seed, batch))]
+            if len(seeds) == len(cell.seeds):
+                factors[batch or cell.task.scale.batch] = geometric_mean(
+                    one.factor.value for one in seeds
+                )
+                waiting = fmean(one.waiting for one in seeds)
+        if len(factors) > len(cell.batches):
+            best = max(factors, key=factors.__getitem__)
+            sooner = cell.islands / factors[best] / (1 + waiting)
+            shown = f"{factors[best]:.2f}", f"{100 * waiting:.1f} %", f"{sooner:.1f}"
+            rows.append([cell.name, str(best), *shown])
+    return markdown_table(
+        "cell | the site's best batch | token factor | waiting | times sooner", rows
+    )
 
 
 def _site_rows(task: Task, known: Results) -> Iterator[list[str]]:

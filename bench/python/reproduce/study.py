@@ -182,8 +182,10 @@ def measure_factor(arguments: argparse.Namespace) -> bool:
 
     how = {"jobs": arguments.jobs, "attempts": ATTEMPTS, "limit_s": arguments.limit_s}
     is_complete = asyncio.run(work_off(lambda: cells.missing(chosen, stored()), run, **how))
-    print(tables := factor_tables.tables(cells.CELLS, stored()))
-    summary.put_into(page_of(arguments.out), "factor", tables)
+    print(factor_tables.site_table(cells.CELLS, stored()))
+    for name, make in (("factor", factor_tables.tables), ("sooner", factor_tables.time_table)):
+        print(table := make(cells.CELLS, stored()))
+        summary.put_into(page_of(arguments.out), name, table)
     return is_complete
 
 

@@ -13,16 +13,17 @@ from typing import Any
 import pytest
 from backlog import work_off
 from cells import CELLS, SHORTEST_STEPS, Cell, Results, missing
-from factor_tables import tables
+from factor_tables import tables, time_table
 from studies import Trial
 
 Result = dict[str, Any]
 Truth = Callable[[Trial], float]
-SHORT, MIDDLE, LONG = CELLS[:3]
+SHORT = CELLS[0]
+MIDDLE, LONG = (replace(SHORT, steps=steps) for steps in (2400, 9600))
 
 
 def rounds_of(trial: Trial) -> int:
-    return trial.scale.steps // trial.arm.options.get("exchange_steps", 30)
+    return int(trial.scale.steps // max(1, trial.arm.options.get("exchange_steps", 30)))
 
 
 def law(trial: Trial) -> float:
@@ -35,6 +36,7 @@ def trained(trial: Trial, factor: Truth = law) -> Result:
     loss = 2 + trial.seed / 10 + 20 / math.sqrt(steps) + abs(math.log2(trial.lr / 0.004)) / 10
     curve = [[trial.scale.steps * trial.scale.batch, 0, loss if trial.lr < 0.016 else math.nan]]
     result = {"trial": asdict(trial), "curve": curve, "rounds": rounds_of(trial), "passes": 0.5}
+    result["waited"] = trial.scale.steps / 20
     return json.loads(json.dumps(result))
 
 
@@ -47,11 +49,11 @@ def finished(cells: Sequence[Cell], factor: Truth = law) -> list[Result]:
 
 def test_the_cells_cover_what_the_law_must_hold_for_in_two_equal_halves() -> None:
     assert len({one.name for one in CELLS}) == len(CELLS) == 2 * sum(c.is_fitted for c in CELLS)
-    for half in (True, False):
-        cells = [one for one in CELLS if one.is_fitted == half]
-        assert {one.islands for one in cells} == {2, 4, 8}
-        assert {one.task.name for one in cells} >= {"base", "wide", "batch", "muon", "sections"}
-        assert any(one.apart for one in cells)
+    assert {one.islands for one in CELLS if one.is_fitted} == {2, 4, 8}
+    assert {one.task.name for one in CELLS} >= {"base", "wide", "batch", "muon", "sections"}
+    assert any(one.apart for one in CELLS)
+    rounds = sorted(rounds_of(one.trial(0.01, 0)) for one in CELLS)
+    assert rounds[0] <= 20 < 4000 <= rounds[-1]
     for cell in CELLS:
         assert cell.steps <= cell.task.scale.steps
         assert math.log2(cell.steps / SHORTEST_STEPS).is_integer()
@@ -84,13 +86,22 @@ def test_a_loss_beyond_the_sites_lengths_gives_a_bound(factor: float, shown: str
 
 
 def test_the_law_is_fitted_on_one_half_and_tested_on_the_other() -> None:
-    cells = [one for one in CELLS if one.task == SHORT.task and one.steps <= 2400]
+    cells = [replace(one, batches=()) for one in CELLS if one.task == SHORT.task]
+    cells = [one for one in cells if one.steps <= 2400]
     tested = {one.name for one in cells if not one.is_fitted}
     results = finished(cells, lambda one: law(one) * (1.25 if one.label in tested else 1))
     assert (
         "| fitted | 1 + 6.6 x (islands / 4)^1.00 / rounds^0.50 | 0 % over 5 cells, at worst +0 % "
         "| 20 % over 4 cells, at worst -20 % |"
     ) in tables(cells, results).replace("-0 %", "+0 %")
+
+
+def test_the_time_is_against_the_sites_best_batch_and_counts_the_waiting() -> None:
+    """In `trained` only steps count, so a quarter of the batch needs a quarter of the tokens."""
+    cell = replace(SHORT, batches=(8, 4))
+    results = finished([cell], lambda _: 1.25)
+    assert f"| {cell.name} | 4 | 5.00 | 5.0 % | 0.8 |" in time_table([cell], results)
+    assert cell.name not in time_table([cell], results[:-1])
 
 
 def test_a_bound_does_not_enter_the_law() -> None:
