@@ -293,6 +293,7 @@ class Job(logging.Handler):
         """The island has finished during its outage, and the job says that it waits for it."""
         status = self.host.machine.status(self.host.scheduler.now_s)
         if not status.members and status.departed[island].reason is Departure.SILENT:
+            self.struck.append(Fault(kind="stop", at=-1))
             self.host.post(events.StopRequested(message="the user has the model"))
 
     def _resume(self) -> None:

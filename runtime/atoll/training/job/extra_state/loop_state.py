@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -346,6 +346,8 @@ class LoopState(Stateful):
         watched = self._watched
         for path in sorted(watched.carried - job["variables"].keys() - self._kept().keys()):
             theirs, own = job["marks"].get(path, self._first_marks[path]), self._mark(path)
+            if _is_part_of(path, self._reported):
+                continue
             value = watched.used[path].get()
             if theirs and own and theirs != own and not isinstance(value, _SEEN_THROUGH):
                 values = (
@@ -406,12 +408,12 @@ class LoopState(Stateful):
                 self._watched.add(part, line)
 
     def _is_named(self, path: str) -> bool:
-        return any(f"{path}.".startswith((f"{n}.", f"{n}[")) for n in self._script.kept)
+        return _is_part_of(f"{path}.", self._script.kept)
 
     def _is_within_kept(self, path: str) -> bool:
         root = self._watched.used[path].get(parts=0)
         is_kept = root is not self._model and any(root is one for one in self._known)
-        return is_kept or any(path.startswith((f"{n}.", f"{n}[")) for n in self._script.kept)
+        return is_kept or _is_part_of(path, self._script.kept)
 
     def _is_seen_through(self, value: object) -> bool:
         return isinstance(value, _SEEN_THROUGH) and not self._is_known(value)
@@ -437,6 +439,10 @@ class LoopState(Stateful):
         if key not in self._reported and not self._session.shard:
             self._reported.add(key)
             logger.warning("%s", text)
+
+
+def _is_part_of(path: str, others: Iterable[str]) -> bool:
+    return any(path.startswith((f"{one}.", f"{one}[")) for one in others)
 
 
 class _LargePart(Stateful):
