@@ -118,7 +118,7 @@ class Host:
 
     def start_coordinator(self) -> None:
         snapshot = self._stored and from_json(to_json(self._stored))
-        secret = self.scheduler.random.randbytes(32)
+        secret = self.scheduler.token_bytes()
         self.machine = CoordinatorMachine(self._options, secret=secret, snapshot=snapshot)
         self.post(events.Tick())
 

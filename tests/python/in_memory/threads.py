@@ -116,7 +116,9 @@ class Scheduler:
     def __init__(self, seed: int, *, unix_s: float, limit_s: float, lag_s: float = 0.0) -> None:
         """The clock starts at `unix_s`, and may run for `limit_s`. Each thread draws a lag of up
         to `lag_s`."""
-        self.random, self._tokens = random.Random(seed), set()
+        # A job would take a generator that its script can reach for the script's, and restore it.
+        generator = random.Random(seed)
+        self._draw, self._draw_bytes = generator.random, generator.randbytes
         self.began_s = self.now_s = 1000.0
         self.failures: list[BaseException] = []
         """What has escaped from threads and events. The first one ends the scheduler."""
@@ -158,11 +160,7 @@ class Scheduler:
         self._exits.close()
 
     def token_bytes(self, count: int = 32) -> bytes:
-        """Never repeats an id, also if a job has found `random` in its loop and restores it."""
-        while (token := self.random.randbytes(count)) in self._tokens and count >= 8:
-            pass
-        self._tokens.add(token)
-        return token
+        return self._draw_bytes(count)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -187,7 +185,7 @@ class Scheduler:
             raise Killed
         parent, run = current_task(), thread.run
         task = Task(self, process or parent.process, thread)
-        task.lag_s = self._lag_s * self.random.random() ** 4
+        task.lag_s = self._lag_s * self._draw() ** 4
 
         def run_in_turn() -> None:
             _own.task = task

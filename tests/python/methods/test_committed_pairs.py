@@ -136,7 +136,7 @@ def test_a_joiner_fetches_phi_once_and_pulls_nobody_back():
             donated.append(island.session.engine.stats().donated_bytes)
 
     fetched, may_enter, donated = threading.Event(), threading.Event(), []
-    options = {"rounds": 7, "founders": 1, "model": lambda: Model(400), "samples": 4096}
+    options = {"rounds": 7, "founders": 1, "model": lambda: Model(200), "samples": 4096}
     final_model(run_job(make, on_step=on_step, **options))
     run_job(BLOCKING, on_step=noting(alone), **options)
     assert torch.equal(phis["a", 5], alone["a", 5])
