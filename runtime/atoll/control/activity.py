@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 
-from atoll.control.membership.messages import Heartbeat
+from atoll.control.membership.messages import MOVES_DATA, TRANSFERRING, Heartbeat
 from atoll.errors import MisuseError
 
 WORK_LIMIT_S = 7200.0
@@ -23,7 +23,6 @@ WORK_LIMIT_S = 7200.0
 PIECE_S = 600.0
 """How long one call of `Activity.advanced` counts: a file of 1 GB at 14 Mbit/s."""
 SAMPLE_S = 0.5
-TRANSFERRING = "transferring data"
 STRANDED = "waiting for the coordinator"
 
 _MOVING_BYTES_PER_S = 32_768
@@ -60,6 +59,9 @@ class Activity:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self.link_clock = StallClock(now)
         """Stands still while data moves on this process's links."""
+        self.data_clock = StallClock(now)
+        """Stands still while any process of the job transfers, saves or restores data. It is for
+        waits that are given up without an error, which a script's own work must not prolong."""
         self.clock = StallClock(now)
         """Stands still while any process of the job transfers data or does other work."""
         self.op_clock = StallClock(now)
@@ -178,6 +180,7 @@ class Activity:
         job = self._job if now_s - self._heard_s < _ANSWER_S else Heartbeat()
         works = receives or bool(job.work) or self.is_cut_off
         self.link_clock.pause(sends or receives)
+        self.data_clock.pause(receives or job.work in MOVES_DATA)
         self.clock.pause(works)
         self.op_clock.pause(works or job.training)
 

@@ -378,13 +378,14 @@ class DataCalls:
 
         The oldest island may still publish the job's `previous_plan`, which is ignored.
         """
-        session, deadline = self._session, time.monotonic() + _OPEN_TIMEOUT_S
+        session, clock = self._session, self._session.collectives.activity.data_clock
+        deadline = clock() + _OPEN_TIMEOUT_S
         while (oldest := session.view.members[0]).id != session.peer_id and not session.leaving:
             their_plan = read(session.collectives, oldest.id, timeout_s=_OPEN_TIMEOUT_S)
             if their_plan not in (None, previous_plan):
                 check(own_plan, their_plan, f"that of {oldest.island}")
                 return their_plan
-            if time.monotonic() >= deadline:
+            if clock() >= deadline:
                 logger.warning(
                     "could not compare this island's data set with that of %s, which has not "
                     "opened one yet",

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from atoll.control.membership.messages import RESTORING
 from atoll.errors import CheckpointError, Expelled, MismatchError
 from atoll.session.offering import Offering
 from atoll.storage.checkpoint import catalog, nearby, rollbacks
@@ -196,9 +197,7 @@ class IslandCheckpoints:
             return lambda: saved.round
         for place in self._site.places:
             place.checkpointer.counts = saved.counts
-            place.shared.progress.on_move = partial(
-                self._activity.advanced, "restoring a checkpoint"
-            )
+            place.shared.progress.on_move = partial(self._activity.advanced, RESTORING)
         stored = self.announce(self._site, self._processes)
         return lambda: max(
             rollbacks.rank_of(rollbacks.generation(saved.lineage), saved.round), stored

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from atoll import errors
 from atoll.control.activity import WORK_LIMIT_S
-from atoll.control.membership.messages import MAY_REGROUP, Departure
+from atoll.control.membership.messages import MAY_REGROUP, SAVING, Departure
 from atoll.data.batches import Limits
 from atoll.session.client import identity_of
 from atoll.session.comeback import Comeback
@@ -59,7 +59,7 @@ logger = logging.getLogger(__name__)
 _JOINERS_S = 1.0
 """A dozen round trips, which fetch the small kept objects."""
 _SAVING_IN_VIEW_S = 60.0
-"""A finished island stays in the view this long to store its last round. Others may be waiting."""
+"""An island that finishes early stays in the view this long to store its round. Others may wait."""
 
 
 class Lifetime(Connection):
@@ -166,20 +166,28 @@ class Lifetime(Connection):
         self._ending.has_halted = True
 
         def save() -> None:
-            with self.draws.own():
+            with self.activity.working(SAVING), self.draws.own():
                 self._checkpoints.save(is_interrupted=in_mid_round, with_work=in_mid_round)
 
+        if self.settings.coordinator is not None:
+            self._share_signal()  # Afterwards the processes' copies take different times.
         if self.script.is_before_tail:  # The rest of the loop's body may outlast the notice.
             (save if in_mid_round else self._ending.last.store)()
         self.script.after_body(save)
         if self.settings.coordinator is not None:
-            self._share_signal()
             self._let_joiners_fetch()
             if self._tracker is not None:
                 with contextlib.suppress(errors.SessionClosed):
                     self._tracker.hand_over(5.0)
-            self._client.leave(Departure.DRAINED, max(1.0, self.wind_down.patience_s))
+            self._leave_view(Departure.DRAINED, max(1.0, self.wind_down.patience_s))
         self.activity.advanced("past its training loop", WORK_LIMIT_S)
+
+    def _leave_view(self, reason: Departure, timeout_s: float) -> None:
+        """An island leaves as a whole, so this also waits for its processes that still save."""
+        end_s = self.activity.data_clock() + timeout_s / 2
+        with self.activity.working("leaving the job"):
+            while not self._client.leave(reason, timeout_s) and self.activity.data_clock() < end_s:
+                pass
 
     def _let_joiners_fetch(self) -> None:
         """A joiner takes the script's variables just after the round, perhaps from this island."""
@@ -247,7 +255,7 @@ class Lifetime(Connection):
             reason, error = Departure.CRASHED, fault
         self._data.close()
         try:
-            with self.activity.working("saving a checkpoint", math.inf), self.draws.own():
+            with self.activity.working(SAVING, math.inf), self.draws.own():
                 self.script.flush()
                 self._store_and_leave(reason, timeout_s, error)
         finally:
@@ -294,8 +302,8 @@ class Lifetime(Connection):
                 with contextlib.suppress(errors.SessionClosed):
                     self._tracker.hand_over(timeout_s)
             if reason is Departure.FINISHED:  # The job is not complete before it is stored.
-                self._ending.wait(_SAVING_IN_VIEW_S)
-            self._client.leave(reason, timeout_s)
+                self._ending.wait(math.inf if self.progress.is_at_limit else _SAVING_IN_VIEW_S)
+            self._leave_view(reason, timeout_s)
         if not (is_success(error) or is_asked) and self._ending.may_hold_the_last_copy:
             self._ending.last.store()
         self._ending.wait()

@@ -46,6 +46,14 @@ def test_which_clocks_run(time, activity, bytes_per_s, polls, answer, counted):
     assert readings == [6400 if runs else 1 for runs in counted]
 
 
+@pytest.mark.parametrize(("work", "reading"), [("saving a checkpoint", 1), ("evaluating", 99)])
+def test_only_data_that_moves_stops_the_data_clock(time, activity, work, reading):
+    for time.s in range(1, 100):
+        activity.heard(Heartbeat(work=work))
+        activity.sample({})
+    assert activity.data_clock() == reading
+
+
 def test_an_op_times_out_once_the_work_is_no_longer_reported(time, activity):
     deadlines = OpDeadlines(activity, 60)
     deadlines.add(1, None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from atoll.control.membership.losses import are_linked
-from atoll.control.membership.messages import Departure
+from atoll.control.membership.messages import SAVING, Departure
 from atoll.control.membership.records import IslandRecord, Peer
 from atoll.control.membership.state import State
 
@@ -40,6 +40,8 @@ def _check_island(state: State, island: IslandRecord) -> bool:
     if island.leaving_s is None:
         return False
     staying = [peer for peer in island.peers.values() if peer.leaving is None]
+    if staying and all(peer.work == SAVING for peer in staying):
+        island.leaving_s = now_s
     overdue = now_s - island.leaving_s >= options.leave_patience_s
     if any(state.is_member(peer.id) for peer in island.peers.values()):
         crashed = any(peer.leaving is Departure.CRASHED for peer in island.peers.values())

@@ -130,7 +130,9 @@ def expel_unreachable(state: State) -> None:
                 continue
             if may_yet_return(state, accused):
                 continue
-            if is_out_of_contact(state, accused) and not is_out_of_contact(state, accuser):
+            if accused.leaving is Departure.DRAINED:  # Its notice has run out.
+                state.lose(accused, accused.leaving, accused.left("its links have ended"))
+            elif is_out_of_contact(state, accused) and not is_out_of_contact(state, accuser):
                 broken = accused.lost_s is not None and not has_frozen(state, accused)
                 reason = Departure.CRASHED if broken else Departure.SILENT
                 symptom = "its connection broke" if broken else "it is silent"

@@ -142,6 +142,13 @@ class Listening:
     endpoints: tuple[Endpoint, ...]
 
 
+TRANSFERRING = "transferring data"
+SAVING = "saving a checkpoint"
+RESTORING = "restoring a checkpoint"
+MOVES_DATA = (TRANSFERRING, SAVING, RESTORING)
+"""This work grows with the model, and ends by itself when it makes no progress."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
     steps: int = 0

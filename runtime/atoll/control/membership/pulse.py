@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 
 from atoll.control.membership import newest_state
-from atoll.control.membership.messages import Heartbeat
+from atoll.control.membership.messages import MOVES_DATA, Heartbeat
 from atoll.control.membership.records import Peer
 from atoll.control.membership.state import State
 
@@ -31,7 +31,8 @@ class Pulse:
         peer.work, peer.waiting = heartbeat.work, heartbeat.waiting
         if peer.work or peer.waiting:
             peer.progressed(now_s)
-        if peer.work:
+        moves_data = self._work in MOVES_DATA and now_s < self._works_until_s
+        if peer.work in MOVES_DATA or (peer.work and not moves_data):
             self._work, self._works_until_s = peer.work, until_s
         waits = "" if state.job.wait is None else newest_state.WORK
         return Heartbeat(

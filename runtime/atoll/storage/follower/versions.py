@@ -227,11 +227,11 @@ class Follower:
 
     def _may_improve(self, choice: Choice, news: pb.FollowNews) -> bool:
         """Returns whether a publisher that is yet to answer, or to link, might have a patch."""
-        answered = {
-            one.id for one in news.publishers if any(o.wish == self._wishes for o in one.offers)
-        }
-        is_open = len(answered & self._link.linked) < len(news.publishers)
+        is_open = len(self._answered(news) & self._link.linked) < len(news.publishers)
         return is_open and choice.is_whole and any(part.digest for part in self.parts)
+
+    def _answered(self, news: pb.FollowNews) -> set[bytes]:
+        return {x.id for x in news.publishers if any(one.wish == self._wishes for one in x.offers)}
 
     def _take(self, choice: Choice) -> bool | None:
         """Returns whether the version is intact, or None if it has not arrived yet."""
@@ -384,7 +384,7 @@ class Follower:
         link.keep(routes)
         with self._note_lock:
             self._note.relayed[:] = sorted(relayed)
-            self._note.is_busy = self._is_applying or self._is_receiving()
+            self._note.is_busy = self._is_applying or self._is_receiving() or self._is_packed(news)
             self._notice_going_back(news)
             self._say()
         return _POLL_S
@@ -395,6 +395,13 @@ class Follower:
         if abs(nbytes - self._arrived[0]) > _PROGRESS_BYTES:
             self._arrived = nbytes, now_s
         return now_s < self._arrived[1] + _DOUBT_S
+
+    def _is_packed(self, news: pb.FollowNews) -> bool:
+        """Returns whether some of an island's parcels are there, and others are being packed."""
+        answered = self._answered(news)
+        begun = {one.island for one in news.publishers if one.id in answered}
+        lacking = {one.island for one in news.publishers if not (one.id in answered or one.delay)}
+        return self._note.HasField("wish") and not begun.isdisjoint(lacking)
 
     def _notice_going_back(self, news: pb.FollowNews) -> None:
         """Asks for any round once the job has undone this follower's, also while that is busy."""

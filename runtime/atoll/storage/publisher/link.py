@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from atoll import _core, errors
+from atoll.control.activity import Activity
 from atoll.control.membership.detours import dial_of_host
 from atoll.control.membership.messages import HOST_RELAY, RelayAddress
 from atoll.control.membership.route import CoordinatorRoute
@@ -172,7 +173,10 @@ class FollowLink:
         try:
             while not (self._is_closing or calls.done()):
                 self._has_change.clear()
-                pause_s = _RETRY_S if self.ops is None else self._look()
+                pause_s = _RETRY_S
+                if self.ops is not None:
+                    self.ops.check_deadlines()
+                    pause_s = self._look()
                 timer = self._loop.call_later(pause_s, self._has_change.set)
                 await self._has_change.wait()
                 timer.cancel()
@@ -221,7 +225,9 @@ class FollowLink:
         if news.secret != self.news.secret:  # the first news, or that of a new job
             self._close_engine()
             engine = make_engine(self._settings, self._identity, peer=self.id, secret=news.secret)
-            self.ops = Collectives(engine, op_timeout_s=60.0, explain=lambda error: error)
+            self.ops = Collectives(
+                engine, op_timeout_s=60.0, explain=lambda error: error, activity=Activity()
+            )
             self._loop.add_reader(engine.event_fd, self._take_events, self.ops)
         self.news, self.is_connected = news, True
         self._tell()

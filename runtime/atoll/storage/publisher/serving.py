@@ -48,8 +48,11 @@ _MOST_PAUSE_S = 60.0
 """After a failure, packing pauses for a time that doubles up to this."""
 _QUIET_S, _HAND_OVER_S, _HAND_OVER_BYTES_PER_S = 10.0, 120.0, 12.5e6
 """A process that has ended supplies its last round until no follower has fetched or applied
-anything for the first of these times. It stays for the second at most, and for as long as the
-island's model takes at the third, so that no follower can keep the accelerators idle for ever."""
+anything for the first of these times. No follower may keep the accelerators idle for ever by
+claiming to be busy, so it stays for the second at most, and for as long as the island's model takes
+at the third."""
+_SLOWEST_BYTES_PER_S = 1.25e6
+"""Each byte that followers fetch of the last parcels adds the time that it takes at this rate."""
 
 
 def rate_for_followers(*, own: float, link: float, cap: float) -> float:
@@ -98,7 +101,7 @@ class Serving:
         self._sample: tuple[float, int] | None = None  # a time, and the session's bytes by then
         self._rate = -1.0
         self._ended_s = self._moved_s = 0.0
-        self._donated_bytes = 0
+        self._donated_bytes = self._donated_at_end = 0
 
     def run(self) -> None:
         """Returns when the session has closed, and its followers have its last round."""
@@ -290,8 +293,11 @@ class Serving:
             return True
         if not self._ended_s:
             self._ended_s = self._moved_s = now_s
+            self._donated_at_end = self._donated_bytes
         last, numel = self._last, max(map(_numel_of, publisher.snapshots.values()))
-        most_s = _HAND_OVER_S + 2 * numel * publisher.settings.shards / _HAND_OVER_BYTES_PER_S
+        fetched = min(self._donated_bytes - self._donated_at_end, PARCEL_BYTES * numel)
+        each_s = 2 * numel / _HAND_OVER_BYTES_PER_S + fetched / _SLOWEST_BYTES_PER_S
+        most_s = _HAND_OVER_S + publisher.settings.shards * each_s
         # A follower at a later round has yet to notice that the job went back.
         had = map(_version_of, link.news.followers)
         is_missed = any(one != last and one[:2] <= last[:2] for one in had)

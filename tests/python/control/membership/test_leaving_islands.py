@@ -6,9 +6,11 @@ from bench import peer_id
 from shard_bench import ShardBench
 
 from atoll.control.membership.messages import (
+    SAVING,
     Departure,
     Expelled,
     Fence,
+    Heartbeat,
     Install,
     Installed,
     Leave,
@@ -46,6 +48,27 @@ def test_a_shard_that_does_not_follow_a_leaver_is_expelled():
         Departure.SHARD_LOST,
         "shard 0 of this island leaves, and an island leaves as a whole",
     )
+
+
+def test_a_shard_that_still_saves_is_waited_for():
+    bench = ShardBench(leave_patience_s=1.0).form_islands("ab")
+    bench.send("b0", Leave(reason=Departure.FINISHED))
+    for _ in range(20):
+        bench.send("b1", Heartbeat(work=SAVING))
+        bench.send("a1", Heartbeat(work="evaluating"))
+        assert bench.received("a1", Heartbeat)[-1].work == SAVING
+        bench.beat(0.5, ["a0", "b0"])
+    assert not bench.received("a0", Fence)
+    bench.beat(1.5, bench.peers("ab"))
+    assert bench.received("a0", Fence)
+
+
+def test_an_island_whose_notice_runs_out_is_not_blamed_and_costs_no_other_its_place():
+    bench = ShardBench().form_islands("ab")
+    bench.send("a0", Leave(reason=Departure.DRAINED))
+    bench.send("b0", Suspect(peer=peer_id("a0"), reason=Departure.CRASHED))
+    bench.beat(2.0, bench.peers("ab"))
+    assert bench.status().departures == {"drained": 1}
 
 
 def test_a_crashed_shard_drains_its_island_immediately():

@@ -62,9 +62,6 @@ _CHANNEL = 5
 _MAX_ATTEMPTS = 5
 """A holder may die after serving only some of a joiner's processes, which forces a retry."""
 
-_SLOWEST_BYTES_PER_S = 100e6 / 8
-"""At the end of a loop, members give a joiner the time to fetch their snapshot at this rate."""
-
 _UNNAMED = "the loop's large variables"
 _IS_WHOLE, _IS_PASSED_ON = "is_whole", "is_passed_on"
 """The marks of a snapshot with all objects that can be sent, and of one that a joiner passes on
@@ -181,18 +178,25 @@ class KeptSync:
         return True
 
     def finish(self, round_: int, members: Sequence[PeerId], idle: Collection[PeerId]) -> None:
-        """Ends a loop, after its last op. A member that has entered with that op gets the objects
-        now, because the others may leave without beginning another round."""
+        """Ends a loop, after its last op. An island that has entered since gets the objects now,
+        because the others may leave without beginning another round."""
+        own = self._session.peer_id
+
+        def is_last(values: dict[str, Any]) -> bool:
+            return _is_whole(values) and values["round"] >= round_
+
         if not self._missing:
-            if self._meet(members, ()) and self._captured and self._captured[-1].left_out:
+            has_new, later = self._meet(members, ()), frozenset(self._others()).difference(members)
+            is_wanted = has_new or later or self._session.has_joiners
+            if is_wanted and self._captured and self._captured[-1].left_out:
                 self._serve(self._round, has_new=True, is_owed=False)
-            nbytes = max((kept.data.numel() for kept in self._captured), default=0)
-            self._wait_until(self._have_joiners_loaded, nbytes / _SLOWEST_BYTES_PER_S)
-        elif self._session.peer_id in members and round_ > 0:
+                self._owed |= later
+            self._wait_until(self._have_joiners_loaded)
+        elif round_ > 0 and (own in members or (self.lacks_large and self._is_served(is_last))):
             self._has_sat_out = True
-            self._wait_until(lambda: any(self._serves(one, _is_whole) for one in self._others()))
+            self._is_served(_is_whole)
             self.begin(round_, members, trains=True)
-            if self._session.peer_id in idle and not self._missing:
+            if (own in idle or own not in members) and not self._missing:
                 # Its next loop begins without samples, and the others' objects move on meanwhile.
                 self._missing, self._lacks_large = self._keep.names, False
         if self.lacks_large and self._latest and not self._session.shard:
@@ -374,7 +378,7 @@ class KeptSync:
         if all that serve one are late: they may not begin a round before this island's next op, and
         other joiners wait for them too."""
         activity = self._session.collectives.activity
-        began, began_stall = time.monotonic(), activity.clock()
+        began, began_stall = activity.data_clock(), activity.clock()
         serving: set[PeerId] = set()
 
         def is_wanted(holder: PeerId, values: dict[str, Any]) -> bool:
@@ -384,7 +388,10 @@ class KeptSync:
             return values["round"] >= round_ and not self._is_outdated(values)
 
         while others := self._others():
-            for holder in others:
+            # Processes that take the first answer would often have to fetch a whole model again.
+            prefers = self._session.shards > 1 and self._keep.too_large
+            is_early = prefers and activity.data_clock() < began + _UNSERVED_TIMEOUT_S / 2
+            for holder in (is_early and [x for x in others if x not in self._late][:1]) or others:
                 wanted = partial(is_wanted, holder)
                 expected, other = round_ % RESERVED_PLACES, (round_ + 1) % RESERVED_PLACES
                 fetched = self._fetch(holder, expected, wanted)
@@ -398,17 +405,24 @@ class KeptSync:
                 break
             if activity.clock() > began_stall + self._session.settings.op_timeout_s:
                 break
-            if serving.isdisjoint(others) and time.monotonic() > began + _UNSERVED_TIMEOUT_S:
+            if serving.isdisjoint(others) and activity.data_clock() > began + _UNSERVED_TIMEOUT_S:
                 break
             activity.waited()
             time.sleep(_POLL_INTERVAL_S)
         return None
 
-    def _wait_until(self, is_done: Callable[[], bool], more_s: float = 0.0) -> None:
-        end_s = time.monotonic() + _UNSERVED_TIMEOUT_S + more_s
-        while self._others() and not is_done() and time.monotonic() < end_s:
-            self._session.collectives.activity.waited()
+    def _wait_until(self, is_done: Callable[[], bool]) -> bool:
+        activity = self._session.collectives.activity
+        end_s = activity.data_clock() + _UNSERVED_TIMEOUT_S
+        while not is_done():
+            if not self._others() or activity.data_clock() >= end_s:
+                return False
+            activity.waited()
             time.sleep(_POLL_INTERVAL_S)
+        return True
+
+    def _is_served(self, wanted: Wanted) -> bool:
+        return self._wait_until(lambda: any(self._serves(one, wanted) for one in self._others()))
 
     def _have_joiners_loaded(self) -> bool:
         return all(self._serves(peer, _is_own) for peer in self._others() if peer in self._owed)

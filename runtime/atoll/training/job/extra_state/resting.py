@@ -14,6 +14,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from atoll.control.membership.messages import TRANSFERRING
 from atoll.errors import AtollError
 from atoll.training.job.extra_state.kept import KeptSnapshot, snapshot_from
 from atoll.training.job.extra_state.kept_slices import digest_of
@@ -93,15 +94,17 @@ class RestingObjects:
         """Calls `KeptObjects.capture`, and has the large objects divided and taken from the
         budget."""
         is_huge = large and not set(self._keep.too_large) <= set(but)
-        return self._keep.capture(
-            round_,
-            self._session.island,
-            large=large,
-            before=before,
-            but=but,
-            allocate=self._budget.zeros if is_huge else None,
-            divide=self.slices.divide,
-        )
+        activity = self._session.activity
+        with activity.working(TRANSFERRING) if is_huge else contextlib.nullcontext():
+            return self._keep.capture(
+                round_,
+                self._session.island,
+                large=large,
+                before=before,
+                but=but,
+                allocate=self._budget.zeros if is_huge else None,
+                divide=self.slices.divide,
+            )
 
     def for_round(self, round_: int, *, has_new: bool, is_owed: bool) -> KeptSnapshot:
         """Returns the snapshot to serve in a round. It has the large objects, or the digests of
@@ -147,7 +150,8 @@ class RestingObjects:
         if not (self._keep.too_large and self._early_tries and holders):
             return
         offers: list[Mapping[str, str]] = []
-        end_s = time.monotonic() + _OFFER_TIMEOUT_S * (not self._has_waited)
+        activity = self._session.activity
+        end_s = activity.data_clock() + _OFFER_TIMEOUT_S * (not self._has_waited)
         self._has_waited = True
 
         def is_wanted(values: dict[str, Any]) -> bool:
@@ -155,9 +159,9 @@ class RestingObjects:
             return bool(self._lacking(offers[-1]))
 
         while not self._fetch(min(holders), is_wanted, end):
-            if offers or time.monotonic() >= end_s:
+            if offers or activity.data_clock() >= end_s:
                 return
-            self._session.collectives.activity.waited()
+            activity.waited()
             time.sleep(_POLL_INTERVAL_S)
         self._early_tries -= 1
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from atoll.training.job.extra_state.kept import KeptObjects, KeptSnapshot
     from atoll.training.rounds.op_queue import OpQueue
     from atoll.training.rounds.state.shared import RoundState
+    from atoll.transport.state.budget import HostBudget
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +46,14 @@ class OpenRound:
     """Saves and restores one peer's work in the running round."""
 
     def __init__(
-        self, shared: RoundState, tally: Tally, ops: OpQueue, keep: KeptObjects | None
+        self,
+        shared: RoundState,
+        tally: Tally,
+        ops: OpQueue,
+        keep: KeptObjects | None,
+        budget: HostBudget,
     ) -> None:
+        self._budget = budget
         self._shared, self._tally, self._ops, self._keep = shared, tally, ops, keep
         self._work, self._saved_at = Work(), -1
         self._model: dict[str, torch.Tensor] = {}
@@ -154,4 +161,4 @@ class OpenRound:
 
         if self._shared.fragments > 1:
             return {}
-        return {"model": torch.zeros(self._shared.layout.numel, dtype=torch.float32, device="cpu")}
+        return {"model": self._budget.zeros(4 * self._shared.layout.numel).view(torch.float32)}

@@ -27,6 +27,10 @@ if TYPE_CHECKING:
     from atoll.transport.state.attachments import AttachmentPublisher
     from atoll.transport.state.manifest import TensorEntry
 
+_LARGE_STATE_BYTES = 64 << 20
+"""A version of a larger state is taken away from a slow joiner, rather than exceed the planned
+memory. The joiner keeps its blocks, and fetches the interrupted ones again."""
+
 
 class Traffic(Protocol):
     """The part of an `Exchange` that tells its cost."""
@@ -60,10 +64,7 @@ class Replays:
         if self._shared.is_identical:
             whole = 4 * len(self._shared.kinds) * self._shared.layout.numel
             self._past = PastSteps(self._attachments, codec, most_bytes=whole, budget=self.budget)
-            # A joiner that replays keeps its blocks if the version that it reads is taken away,
-            # but fetches the interrupted one again. So only a host that is short of memory does it.
-            # Checkpoints and followers can take about nine versions' room.
-            if self.budget.grant(10 * whole) is None:
+            if whole > _LARGE_STATE_BYTES:
                 self._shared.state.limit_versions(self._attachments.drop_former)
 
     @property
