@@ -5,6 +5,7 @@
     network   the paths between islands, and the ops among several engines
     sums      the arithmetic of its ops, which gives the core's bits
     host      stands in for the coordinator's server, and kills, cuts off and reboots
+    nfs       imitates how NFS removes a file that is in use
 
 Everything above these is the code that users run: the coordinator's and the peers' state machines,
 sessions, state transfer, methods, ledgers and checkpoints. Islands have one process each.

@@ -34,20 +34,21 @@ class Network:
 
     def send(self, sender, receiver, arrive, nbytes: int = 0) -> None:
         """Calls `arrive` after the path's delay, unless the link goes down first."""
-        link = receiver.links.get(sender.peer)
-
-        def attempt() -> None:
-            if link is None or receiver.links.get(sender.peer) is not link or receiver.is_closed:
-                return
-            if {sender.island, receiver.island} & self.cut_off:
-                self.scheduler.after(_RETRY_S, attempt)
-                return
-            link.received_bytes += nbytes
-            arrive()
-
+        attempt = partial(self._attempt, sender, receiver, receiver.links.get(sender.peer), arrive)
         if receiver.peer in sender.links:
             sender.links[receiver.peer].sent_bytes += nbytes
-            self.scheduler.after(self.delay_of(sender.island, receiver.island), attempt)
+            delay_s = self.delay_of(sender.island, receiver.island)
+            self.scheduler.after(delay_s, partial(attempt, nbytes))
+
+    def _attempt(self, sender, receiver, link, arrive, nbytes: int) -> None:
+        if link is None or receiver.links.get(sender.peer) is not link or receiver.is_closed:
+            return
+        if {sender.island, receiver.island} & self.cut_off:
+            again = partial(self._attempt, sender, receiver, link, arrive, nbytes)
+            self.scheduler.after(_RETRY_S, again)
+            return
+        link.received_bytes += nbytes
+        arrive()
 
     def cut(self, island: str) -> None:
         """Drops all of an island's traffic. Both ends of its links give up after their silence."""

@@ -28,6 +28,8 @@ COPY, FRESH, HASH, CODEC, PATCH = 9e9, 0.5e9, 10e9, 25e9, 0.15e9
 file, a digest, a codec, and the packing or applying of a follower's rows."""
 BUS, DISK = 25e9, 1e9
 """Assumed: one accelerator's PCIe 4 bus, and the disk that a machine's processes share."""
+SLOWEST = 1.5
+"""Assumed: every other process takes this many times as long, as on a machine's far socket."""
 
 _ON_ACCELERATOR = ("training/rounds/state/shared.py", "training/rounds/device_mean.py")
 """With an accelerator, these files' vectors would be there."""
@@ -54,6 +56,8 @@ class Costs:
     def __init__(self, scheduler, scale: float, on_change) -> None:
         self._scheduler, self._scale, self._on_change = scheduler, scale, on_change
         self.machines: defaultdict[str, Machine] = defaultdict(Machine)
+        self.computes_until_s = 0.0
+        """Until then a script or an exchange is busy with a pass over the model."""
         self._ends, self._released = {}, weakref.WeakSet()
 
     def install(self, *, memory_bytes: float, disk_bytes: float, folder: Path) -> None:
@@ -85,8 +89,14 @@ class Costs:
     # --- time -------------------------------------------------------------------------------------
 
     def _take(self, nbytes: float, rate: float) -> None:
-        if current_task() is not None and (seconds := nbytes * self._scale / rate) > 0.01:
-            self._scheduler.work(seconds)
+        if (task := current_task()) is not None and (seconds := nbytes * self._scale / rate) > 0.01:
+            self.compute(seconds * (SLOWEST if getattr(task.process, "rank", 0) % 2 else 1))
+
+    def compute(self, seconds: float) -> None:
+        task = current_task()
+        if task.thread.name in ("main", "atoll-exchange") and task.process.name != "follower":
+            self.computes_until_s = max(self.computes_until_s, self._scheduler.now_s + seconds)
+        self._scheduler.work(seconds)
 
     def _charge(self, owner: object, name: str, nbytes_of, rate: float) -> None:
         function = getattr(owner, name)

@@ -21,6 +21,8 @@ from in_memory.threads import Process, Scheduler, Signal, current_task
 
 _TICK_S = 0.9
 """The product takes a process for waiting, and for awake, if it has shown that within a second."""
+_HEARTBEAT_S = 1.7
+"""A heartbeat leaves with every second tick, and the coordinator must not expect it sooner."""
 _IDLE_S, _IDLE_THREADS = 5.0, ("atoll-ending", "atoll-offer")
 
 
@@ -70,7 +72,7 @@ class IslandsHost(Host):
     """`rate` is each site's bandwidth, in the small bytes."""
 
     def __init__(self, *, seed: int, limit_s: float, rate: float, shards: int, **options) -> None:
-        super().__init__(seed=seed, **options)
+        super().__init__(seed=seed, heartbeat_s=_HEARTBEAT_S, **options)
         self.scheduler = SparingScheduler(seed, unix_s=1.8e9, limit_s=limit_s)
         self.network, self._shards = SharedLinks(self.scheduler, 0.01, rate), shards
         self.follow_calls = FollowCalls(self)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
+from atoll.transport.state.manifest import CHUNK_BYTES
 from in_memory.engine import Engine, Op
 from in_memory.network import Network
 from in_memory.sums import memory_of
@@ -93,6 +95,12 @@ class SharedLinks(Network):
 class IslandEngine(Engine):
     most_rate = 0.0
     _mates: tuple[bytes, ...] = ()
+    _begun: Mapping = MappingProxyType({})
+    """A chunk that has begun is served to its end, even if its version is taken away. The core
+    fixes a chunk's size, so here it stands for 16 GB, where a job would fetch 1 MiB again."""
+
+    def _served_as(self, version: int):
+        return next(one for one in self._served if one.op_number == version)
 
     def stats(self):
         self._network.move()
@@ -134,6 +142,14 @@ class IslandEngine(Engine):
         def answer() -> None:
             donated = other._donated_bytes
             code, version, data = other._read(op_number, buffer, offset, length)
+            if code == "ok" and length > _SMALL_BYTES and buffer:
+                whole = memory_of(*other._served_as(version).buffers[buffer])
+                if self._begun.get((holder, buffer), (None,))[0] != version:
+                    self._begun = self._begun | {(holder, buffer): (version, whole.copy())}
+            elif code == "wrong_revision" and offset % CHUNK_BYTES:
+                begun, whole = self._begun.get((holder, buffer), (None, None))
+                if begun == op_number:
+                    code, version, data = "ok", begun, whole[offset : offset + length]
             nbytes = 0 if bytes(data[:2]) == b'{"' else len(data)
             other._donated_bytes = donated
             send(other, self, partial(receive, code, version, data), nbytes, TRANSFER)

@@ -26,6 +26,7 @@ from atoll.storage.follower.in_memory import load
 from atoll.storage.follower.part import Part
 from atoll.storage.follower.versions import Version
 from atoll_launcher.main import main
+from in_memory.nfs import unlink_as_on_nfs
 
 
 def opened(path, **options):
@@ -264,21 +265,7 @@ def test_the_model_inside_a_module_is_loaded_with_its_tied_head():
 
 
 def test_a_folder_on_nfs_gets_its_versions(tmp_path, monkeypatch):
-    """NFS renames a mapped file that is unlinked, and refuses to touch the result."""
-    unlink, hidden = os.unlink, []
-
-    def unlink_on_nfs(path, *, dir_fd=None):
-        folder = os.readlink(f"/proc/self/fd/{dir_fd}") if dir_fd else ""
-        folder, name = os.path.split(path := os.path.join(folder, path))
-        if name.startswith(".nfs"):
-            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
-        with open("/proc/self/maps") as maps:
-            if f"{path}\n" not in maps.read():
-                return unlink(path)
-        hidden.append(os.path.join(folder, f".nfs{len(hidden):024}"))
-        return os.rename(path, hidden[-1])
-
-    monkeypatch.setattr(os, "unlink", unlink_on_nfs)
+    hidden = unlink_as_on_nfs(monkeypatch, str(tmp_path))
     with opened(tmp_path / "out") as folder:
         for note in ("first", "second"):
             member, part = member_with(note), Part()

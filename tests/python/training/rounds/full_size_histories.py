@@ -6,6 +6,7 @@
 All time-outs have their defaults. Each check raises AssertionError, headed by its name:
 
 no blame        no time-out fires, and no island is lost or warned of, unless a fault was drawn
+stored          the last round is stored, before the job counts as complete
 within plan     each site's memory and disk stay within what `atoll plan` says of this job
 no waiting      no member waits for a transfer or a disk, except for what changes in every step
 same objects    all processes of an island hold the kept model that one of the job's had
@@ -14,7 +15,9 @@ followed        a follower that stays gets the last round, unless the hosts have
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import itertools
 import logging
 import random
 import re
@@ -35,22 +38,29 @@ from job_histories import _IN_MEMORY, _RESTARTS_AFTER, Fault
 
 import atoll
 from atoll.control.membership import events
+from atoll.control.membership.messages import Departure
+from atoll.control.membership.state import State
 from atoll.control.membership.steering import Order
 from atoll.methods.planning import node
 from atoll.methods.planning.job import Job as PlannedJob
 from atoll.storage.checkpoint import catalog, rollbacks
+from atoll.storage.follower.folder import Folder
 from atoll.storage.follower.versions import Follower
 from atoll.storage.publisher.series import Series
 from atoll.system.config import session_settings
+from in_memory.engine import Engine
 from in_memory.full_size.costs import Costs
 from in_memory.full_size.islands import IslandsHost, own_group
 from in_memory.full_size.links import EXCHANGE, TRANSFER
+from in_memory.nfs import unlink_as_on_nfs
 from in_memory.threads import current_task
 
 LAYERS, ROWS, WIDTH = 8, 256, 256
 NUMEL = LAYERS * ROWS * WIDTH
 STEP_S, STEPS, GIB = 10.0, 8, 1 << 30
 FAULTS = ("join", "kill", "outage", "stop", "rollback", "follower", "dying_followers", "packing")
+FAULTS += ("drain", "newcomer")
+_NEVER = 10**6
 
 SCALED = {
     "control.activity._MOVING_BYTES_PER_S",
@@ -60,8 +70,10 @@ SCALED = {
     "storage.publisher.serving._ANY_BYTES",
     "storage.publisher.serving._ASSUMED_BYTES_PER_S",
     "storage.publisher.serving._HAND_OVER_BYTES_PER_S",
+    "storage.publisher.serving._SLOWEST_BYTES_PER_S",
     "training.rounds.serving.joining.sweep.ASSUMED_BYTES_PER_S",
     "training.rounds.serving.joining.sweep._LEAST_SAVED_BYTES",
+    "training.rounds.serving.replays._LARGE_STATE_BYTES",
     "training.rounds.serving.past_steps.SLOW_BYTES_PER_S",
 }
 """The constants that are compared with a model's bytes, or with a link's bandwidth."""
@@ -94,6 +106,8 @@ class History:
     """Whether the script has a constraint, and no place for checkpoints."""
     link_bits_per_s: float = 2.5e9
     memory_bytes: float = 2048 * GIB
+    rounds: int = _NEVER
+    """The loop's limit. Without one, the job is stopped after its faults."""
     seed: int = 0
 
 
@@ -108,7 +122,11 @@ def drawn(seed: int) -> History:
         is_ddp=rng.random() < 0.5,
         kept=rng.choice(["", "average", "reference"]),
         fragments=rng.choice([1, 4]),
+        projects=kinds == ["follower"] and rng.random() < 0.5,
         link_bits_per_s=rng.choice([1e9, 2.5e9, 10e9]),
+        rounds=rng.choice([4, 5, _NEVER])
+        if kinds[1:] == [] and "rollback" not in kinds
+        else _NEVER,
         seed=seed,
     )
     tight = plan_of(history).host_bytes / 0.9
@@ -149,7 +167,9 @@ class Job(logging.Handler):
         self.peaks, self.waited_s, self.versions = Counter(), Counter(), []
         self._in_step, self._trained_in = {}, {}  # since when, and the last round with a share
         self._is_disturbed = self._is_over = self._is_followed = self._is_refused = False
-        self._followers, self._entries = [], 0
+        self._followers, self._entries, self._last_round, self._drained = [], 0, 0, ""
+        self._numbers = itertools.count()
+        self._struck = set()  # the islands that a fault may have cost their place
 
     def say(self, *words: object) -> None:
         self._say(f"{self.host.scheduler.now_s - self.host.scheduler.began_s:8.1f}", *words)
@@ -165,10 +185,12 @@ class Job(logging.Handler):
             for fault in history.faults:
                 self._wait_until(lambda: self.round >= fault.round)  # noqa: B023
                 time.sleep(fault.delay_s)
+                if fault.island not in self.islands:  # It has been drained.
+                    fault = replace(fault, island=max(self.islands))
                 self.say(fault.kind, fault.island)
                 getattr(self, f"_{fault.kind}")(fault)
                 self._wait_until_all_train()
-            self._wait_until(lambda: self.round >= 2)
+            self._wait_until(lambda: self._last_round >= 2)
             self._end()
 
     def summary(self) -> str:
@@ -192,6 +214,38 @@ class Job(logging.Handler):
             memory_bytes=history.memory_bytes, disk_bytes=self.plan.disk_bytes, folder=self._folder
         )
         patch.setattr(logger, "handlers", [*logger.handlers, self])
+        depart, abort = State.depart, Engine.abort
+
+        def depart_and_check(state, peer, reason, message, **named) -> None:
+            name, is_asked = peer.info.island, reason.value in ("finished", "drained", "stopped")
+            text = f"{name} is out as {reason.value}: {message}"
+            is_asked |= (
+                name == self._drained and reason is Departure.SHARD_LOST
+            )  # A notice is short.
+            self._require(
+                is_asked or name in self._struck or self._entered_late(name), "no blame", text
+            )
+            if reason is Departure.FINISHED and not history.projects:
+                text = f"{name} has left the job, and round {history.rounds} is not stored"
+                self._require(history.rounds in self._stored(), "stored", text)
+            depart(state, peer, reason, message, **named)
+
+        def abort_and_check(engine, number: int, code: str = "aborted") -> None:
+            if code == "deadline" and (op := engine._open.get(number)) and engine.process.is_alive:
+                self._require(self._struck, "no blame", f"{engine.island}: {op.kind} has timed out")
+            abort(engine, number, code)
+
+        def publish_and_say(state, kind: str, message: str, publish=State.publish, **named) -> None:
+            self.say("the coordinator:", kind, message)
+            publish(state, kind, message, **named)
+
+        patch.setattr(State, "publish", publish_and_say)
+        patch.setattr(State, "depart", depart_and_check)
+        patch.setattr(Engine, "abort", abort_and_check)
+
+    def _stored(self) -> list[int]:
+        sites = (catalog.survey(str(self._folder / name / "checkpoints")) for name in self.starts)
+        return [one.key[0] for site in sites for one in site if one.is_sound]
 
     def _wait_until(self, is_true) -> None:
         while not is_true():
@@ -200,7 +254,8 @@ class Job(logging.Handler):
     def _wait_until_all_train(self) -> None:
         began = self.round
         self._wait_until(lambda: all(self._trained_in.get(n, -1) > began for n in self.islands))
-        self._is_disturbed = False
+        self._is_disturbed = self._is_disturbed and not self.islands
+        self._struck.clear()
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -209,17 +264,30 @@ class Job(logging.Handler):
 
     def _kill(self, fault: Fault) -> None:
         self._is_disturbed = True
+        self._struck.add(fault.island)
         self._remove(fault.island)
         time.sleep(60)
         self._start(fault.island)
 
     def _outage(self, fault: Fault) -> None:
         self._is_disturbed = True
+        self._struck.add(fault.island)
         self.host.cut_off(fault.island, 120.0)
         time.sleep(120)
 
-    def _stop(self, fault: Fault) -> None:
-        names = [*self.islands]
+    def _drain(self, fault: Fault) -> None:
+        """An island leaves on request, and a new one takes its place."""
+        self._is_disturbed, self._drained = True, fault.island
+        self.host.post(events.DrainRequested(island=fault.island, message="the test says so"))
+        self._join(fault)
+        self._wait_until(lambda: fault.island not in self.islands)
+
+    def _newcomer(self, fault: Fault) -> None:
+        """The job resumes with a further island, which has nothing to restore."""
+        self._stop(fault, "abcdefgh"[len(self.starts)])
+
+    def _stop(self, fault: Fault, *more: str) -> None:
+        names = [*self.islands, *more]
         self._stop_job()
         self.host.new_coordinator(min_islands=len(names))
         for name in names:
@@ -227,12 +295,8 @@ class Job(logging.Handler):
         self._is_over = False
 
     def _rollback(self, fault: Fault) -> None:
-        def stored() -> list[int]:
-            sites = (catalog.survey(str(self._folder / name / "checkpoints")) for name in "ab")
-            return [one.key[0] for site in sites for one in site if one.is_sound]
-
-        self._wait_until(stored)
-        self._is_disturbed, values = True, {"to": min(stored()), "skip_data": False}
+        self._wait_until(self._stored)
+        self._is_disturbed, values = True, {"to": min(self._stored()), "skip_data": False}
         number, before = rollbacks.next_number(0, time.time()), self.starts.copy()
         self.host.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
         self._wait_until(lambda: all(self.starts[name] > before[name] for name in self.islands))
@@ -258,7 +322,7 @@ class Job(logging.Handler):
 
     def _dying_followers(self, fault: Fault) -> None:
         """Each is killed as its download begins, and asks for another round or dtype."""
-        for dtype in ("float32", "bfloat16", "float16", "float32"):
+        for dtype in ("float32", "bfloat16", "float16", "float32", "float32"):
             process, engines = self._start_follower(dtype), self.host.network.engines.values()
             end_s = time.monotonic() + 4 * STEPS * STEP_S
             while time.monotonic() < end_s and not any(
@@ -276,11 +340,11 @@ class Job(logging.Handler):
         self._wait_until(lambda: not self.islands)
 
     def _end(self) -> None:
-        self._stop_job()
-        sites = (catalog.survey(str(self._folder / name / "checkpoints")) for name in self.starts)
-        last = max((one.key[0] for site in sites for one in site if one.is_sound), default=0)
-        last = self._last_round if self.history.projects else last
-        self._require(last == self._last_round, "no blame", f"round {last} is the last one stored")
+        if self.history.rounds == _NEVER:
+            self._stop_job()
+        self._wait_until(lambda: not self.islands)
+        last = self._last_round if self.history.projects else max(self._stored(), default=0)
+        self._require(last == self._last_round, "stored", f"round {last} is the last one")
         if self._followers and not self._is_refused:
             end_s = time.monotonic() + 600
             self._wait_until(lambda: last in self.versions or time.monotonic() > end_s)
@@ -307,7 +371,8 @@ class Job(logging.Handler):
         try:
             self._train(name, rank)
         except _RESTARTS_AFTER as error:
-            self._require(self._is_disturbed, "no blame", f"{name} ends with {error!r}")
+            is_due = self._is_disturbed or self._entered_late(name)
+            self._require(is_due, "no blame", f"{name} ends with {error!r}")
             self.say(name, rank, "ends with", repr(error))
         self._in_step.pop(name, None)
         for thread, _ in [*self.host.follow_calls.running.values()]:  # as at a process's exit
@@ -316,7 +381,8 @@ class Job(logging.Handler):
         group.ended = getattr(group, "ended", 0) + 1
         if group.ended == group.size:
             self._remove(name)
-            if not self._is_over:
+            is_complete = self._last_round == self.history.rounds
+            if not (self._is_over or is_complete or name == self._drained):
                 self._start(name)
 
     def _train(self, name: str, rank: int) -> None:
@@ -346,35 +412,54 @@ class Job(logging.Handler):
             keep = {"copy": copy} if history.kept else {}
             outer = atoll.Auto(session, model, inner, keep=keep, **options)
             self.methods[name] = outer if rank == 0 else self.methods.get(name, outer)
-            for _ in session.batches(range(1 << 20), batch_size=1, collate=sum, rounds=10**6):
-                self._check_kept(name, rank, copy, outer)
-                for one, kept in zip(model.values(), copy.values(), strict=True):
-                    one.grad = one.detach()
-                    if history.kept == "average":
-                        kept.copy_(kept.roll(1, 0))
-                inner.step()
-                inner.zero_grad()
-                time.sleep(STEP_S)
-                _note_step(self, name, rank, outer, has_begun=True)
+            step = partial(self._step, name, rank, outer, model, inner, copy)
+            for _ in session.batches(
+                range(1 << 20), batch_size=1, collate=sum, rounds=history.rounds
+            ):
+                step()
                 outer.step()
-                _note_step(self, name, rank, outer, has_begun=False)
+            self._in_step.pop(name, None)
             self._last_round = outer.round
+
+    def _step(self, name: str, rank: int, outer, model, inner, copy) -> None:
+        """In the loop itself, atoll would report the notes as variables that a restart loses."""
+        self._last_round = outer.round
+        self._check_kept(name, rank, copy)
+        if rank == 0:
+            self._in_step.pop(name, None)
+        for moments in inner.state.values():  # On an accelerator, they would be copies.
+            restored = {k: x for k, x in moments.items() if x.untyped_storage().size() > x.nbytes}
+            moments |= {key: one.clone() for key, one in restored.items()}
+        for one, kept in zip(model.values(), copy.values(), strict=True):
+            one.grad = one.detach()
+            if self.history.kept == "average":
+                kept.copy_(kept.roll(1, 0))
+        inner.step()
+        inner.zero_grad()
+        self.costs.compute(STEP_S)
+        if rank == 0:
+            self._in_step[name], self._trained_in[name] = time.monotonic(), outer.running
 
     def _start_follower(self, dtype: str = ""):
         def follow() -> None:
             settings = session_settings(self.host.settings | {"island": "follower"})
-            with Follower(settings, None, every_s=0, dtype=dtype) as follower:
+            to = self._folder / f"follower{next(self._numbers)}"
+            folder = contextlib.closing(Folder(to, model=None, merge=False, plain=True))
+            with folder as written, Follower(settings, None, every_s=0, dtype=dtype) as follower:
                 try:
                     for _ in follower:
                         with follower.newest() as (version, trained):
                             norms = torch.stack([one[0].norm() for one in trained.tensors.values()])
                             is_held = not self.history.projects or (norms - 1).abs().max() < 1e-5
                             self._require(is_held, "followed", "its weights are not projected")
+                            written.write(version, trained, follower.parts)
                             self.say(f"a follower has round {version.round} ({version.way})")
                             self.versions += [version.round] * (not dtype)
-                except atoll.errors.StateUnavailable as error:
+                except (atoll.errors.StateUnavailable, OSError) as error:
                     self._require(dtype, "followed", str(error))
 
+        if not self._is_followed:
+            unlink_as_on_nfs(self.host.scheduler.patch, f"{self._folder}/follower")
         self._is_followed = True
         return self.host.start("follower", follow)
 
@@ -394,21 +479,24 @@ class Job(logging.Handler):
             has_room = self.history.memory_bytes > 1.2 * sum(self._planned)
             self._require(not has_room, "followed", text)
             self._is_refused = True
+        if text.startswith("keep: ") and self._entered_late(task.process.name):
+            return
         if "NoRoom" in text or "the test says so')" in text:
             return
         is_due = self._is_disturbed and _FOLLOWS_A_FAULT.search(text) and "timed out" not in text
         is_fine = record.levelno <= logging.INFO or is_due or _SAYS_NOTHING_FAILED.search(text)
         self._require(is_fine, "no blame", f"{task.process.name}: {text}")
 
-    def _check_kept(self, name: str, rank: int, copy, outer) -> None:
-        if self.history.kept:
-            founders = (
-                weights(self.history, rank, 200).bfloat16() if not hasattr(copy, "ok") else ()
-            )
-            for key in founders:
-                is_same = torch.equal(copy[key].sort(0).values, founders[key].sort(0).values)
+    def _entered_late(self, name: str) -> bool:
+        return self._last_round == self.history.rounds and name not in self._trained_in
+
+    def _check_kept(self, name: str, rank: int, copy) -> None:
+        """An average's steps only move its rows."""
+        if self.history.kept and not hasattr(copy, "is_checked"):
+            copy.is_checked = True
+            for key, founders in weights(self.history, rank, 200).bfloat16().items():
+                is_same = torch.equal(*(x.view(torch.int16).sum(0) for x in (copy[key], founders)))
                 self._require(is_same, "same objects", f"{name} has another {key} in {rank}")
-            copy.ok = True
 
     def _check_plan(self, site: str, kind: str) -> None:
         if site == "follower":
@@ -438,9 +526,15 @@ class Job(logging.Handler):
         return ", ".join(f"{name} {nbytes / NUMEL:.1f}" for name, nbytes in held.most_common(7))
 
     def _watch_waits(self) -> None:
-        """Counts each second that a member spends in `outer.step` while only a transfer moves."""
-        network = self.host.network
-        if network.carries(TRANSFER) and not network.carries(EXCHANGE):
+        """Counts each second that a member spends between two steps while no exchange travels and
+        no script computes, but a transfer or a disk is at work."""
+        network, now_s = self.host.network, self.host.scheduler.now_s
+        writes = any(one.busy_until_s > now_s for one in self.costs.machines.values())
+        is_needed = network.carries(EXCHANGE) or self.costs.computes_until_s > now_s
+        is_halted = self._is_disturbed and not self._struck
+        if (network.carries(TRANSFER) or (writes and not self._struck)) and not (
+            is_needed or is_halted
+        ):
             for name in self._in_step:
                 outer = self.methods[name]
                 if name in self._trained_in and not outer.rounds.server.kept_sync.is_missing:
@@ -453,15 +547,6 @@ class Job(logging.Handler):
                 text = f"{name} has waited {waited_s} s for transfers, and may wait {most_s:.0f} s"
                 self._require(waited_s <= most_s, "no waiting", text)
         self.host.scheduler.after(1.0, self._watch_waits)
-
-
-def _note_step(job: Job, name: str, rank: int, outer, *, has_begun: bool) -> None:
-    """In the loop itself, atoll would report these as variables that a restart loses."""
-    job._last_round = outer.round
-    if rank == 0 and has_begun:
-        job._in_step[name], job._trained_in[name] = time.monotonic(), outer.running
-    elif rank == 0:
-        job._in_step.pop(name, None)
 
 
 def run(history: History, say=lambda *words: None) -> Job:

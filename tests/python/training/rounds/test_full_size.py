@@ -1,10 +1,22 @@
 """Histories of a job with 8 B parameters, and faults that they must find once they are back."""
 
+from dataclasses import replace
+
 import pytest
 import torch._dynamo  # noqa: F401 - The first optimizer would load it.
-from full_size_histories import Fault, History, run
+from full_size_histories import FAULTS, Fault, History, drawn, run
 
-pytestmark = pytest.mark.simulation
+from atoll.control.activity import Activity
+from atoll.storage.follower.folder import Folder
+from atoll.storage.follower.versions import Follower
+from atoll.storage.publisher.series import Series
+from atoll.storage.publisher.serving import Serving
+from atoll.training.job.extra_state.kept_slices import KeptSlices
+from atoll.training.job.extra_state.resting import RestingObjects
+from atoll.training.rounds.serving.projected import ProjectedTheta
+from atoll.training.rounds.state.outer_state import OuterState
+
+pytestmark = [pytest.mark.simulation, pytest.mark.full]
 
 
 def history(*kinds, **fields):
@@ -14,29 +26,111 @@ def history(*kinds, **fields):
 
 
 JOIN = history("join", is_ddp=True, kept="reference")
-FOLLOWER = history("follower")
+RETURN = history("kill", fragments=1, link_bits_per_s=1e9)
+FOLLOWER = history("follower", rounds=4)
 
 
-@pytest.mark.full
-def test_a_join_with_a_kept_model_stays_within_the_plan():
-    run(JOIN)
+@pytest.mark.parametrize("seed", range(1, len(FAULTS) + 1))
+def test_a_history_keeps_the_checks(seed):
+    run(drawn(seed))
+
+
+@pytest.mark.parametrize("own", [JOIN, RETURN], ids=["join", "return"])
+def test_a_joiner_stays_within_the_plan(own):
+    run(own)
+
+
+def keeps_abandoned_parcels(patch):
+    patch.setattr(Serving, "_forget", lambda *_, **__: None)
+    patch.setattr(Serving, "_is_full", lambda *_: False)
+    patch.setattr(Series, "_grant", lambda *_: True)
+
+
+def projects_only_for_checkpoints(patch):
+    patch.setattr(ProjectedTheta, "refresh", lambda projected: None)
 
 
 def plans_no_memory_for_followers(patch):
     patch.setattr("atoll.methods.planning.node.FOLLOWER_BYTES", 0)
 
 
+def leaves_while_a_follower_applies(patch):
+    note = Serving._note_progress
+    patch.setattr(Serving, "_note_progress", lambda serving, news: note(serving, type(news)()))
+
+
+def takes_kept_objects_whole(patch):
+    patch.setattr(KeptSlices, "divide", lambda *_: None)
+
+
+def never_packs_again(patch):
+    patch.setattr("atoll.storage.publisher.serving.min", lambda *_: 1e9, raising=False)
+
+
+def trips_over_hidden_files_of_nfs(patch):
+    def tidy_all(folder, tidy=Folder._tidy):
+        tidy(folder)
+        for path in folder._own.glob(".nfs*"):
+            path.unlink()
+
+    patch.setattr(Folder, "_tidy", tidy_all)
+
+
+def leaves_while_another_process_packs(patch):
+    patch.setattr(Follower, "_is_packed", lambda *_: False)
+
+
+def fetches_a_reference_while_the_others_wait(patch):
+    patch.setattr(RestingObjects, "fetch_early", lambda *_: None)
+
+
+def keeps_every_version_for_joiners(patch):
+    patch.setattr(OuterState, "limit_versions", lambda *_: None)
+
+
+def waits_for_a_fixed_time(patch):
+    def sample(activity, link_bytes, sample=Activity.sample):
+        sample(activity, link_bytes)
+        activity.data_clock.pause(False)
+
+    patch.setattr(Activity, "sample", sample)
+
+
+def expels_a_process_that_still_saves(patch):
+    patch.setattr("atoll.control.membership.islands.SAVING", None)
+
+
 PUT_BACK = {
-    plans_no_memory_for_followers: ("within plan", FOLLOWER),
+    keeps_abandoned_parcels: ("within plan", history("dying_followers")),
+    projects_only_for_checkpoints: ("followed", replace(FOLLOWER, projects=True)),
+    plans_no_memory_for_followers: ("within plan", history("packing")),
+    leaves_while_a_follower_applies: ("followed", FOLLOWER),
+    takes_kept_objects_whole: (
+        "within plan|no waiting",
+        replace(JOIN, kept="average", link_bits_per_s=1e9),
+    ),
+    never_packs_again: ("followed", history("packing")),
+    trips_over_hidden_files_of_nfs: ("followed", FOLLOWER),
+    leaves_while_another_process_packs: ("followed", FOLLOWER),
+    fetches_a_reference_while_the_others_wait: ("no waiting", replace(JOIN, link_bits_per_s=1e9)),
+    keeps_every_version_for_joiners: (
+        "within plan",
+        history("join", fragments=1, link_bits_per_s=1e9),
+    ),
+    waits_for_a_fixed_time: ("no blame", history("newcomer", is_ddp=True, kept="average")),
+    expels_a_process_that_still_saves: ("no blame", FOLLOWER),
 }
+"""The check that finds each fault, and a history."""
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("put_back", PUT_BACK, ids=lambda function: function.__name__)
-def test_a_history_fails_with_this_fault_and_passes_without_it(put_back):
+def test_a_history_fails_with_this_fault(put_back, monkeypatch):
     check, own = PUT_BACK[put_back]
-    with pytest.MonkeyPatch.context() as patch:
-        put_back(patch)
-        with pytest.raises(AssertionError, match=f"^({check})"):
-            run(own)
+    put_back(monkeypatch)
+    with pytest.raises(AssertionError, match=f"^({check})"):
+        run(own)
+
+
+@pytest.mark.parametrize("own", dict.fromkeys(own for _, own in PUT_BACK.values()))
+def test_those_histories_pass_without_their_fault(own):
     run(own)
