@@ -130,7 +130,8 @@ def main() -> int:
     args = parser.parse_args()
     args.folder.mkdir(exist_ok=True)
     if args.empty is not None:
-        sys.path[:0] = [str(ROOT / "tests/python" / one) for one in ("training/rounds", "methods")]
+        folders = "training/rounds", "methods", "end_to_end/restarts"
+        sys.path[:0] = [str(ROOT / "tests/python" / one) for one in folders]
         import emptied_functions
 
         return emptied_functions.main(args.folder, args.seed, args.count, args.empty)

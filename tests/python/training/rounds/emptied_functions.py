@@ -1,16 +1,18 @@
 """Empties functions of the main path, one at a time, and checks that a history fails.
 
-The main path has the functions of `FILES` that a history of `Auto`, the default method, calls. An
-emptied function returns None at once. `undo_fixes.py FOLDER --empty` is the command.
+The main path has the functions of `FILES` that a history of the rounds calls with `Auto`, the
+default method, except those that are empty already. An emptied function returns None at once.
+`undo_fixes.py FOLDER --empty` is the command.
 
 Each history runs in a fork of one process that has imported everything. A function gets only the
-histories that call it, those with the most calls first, until one fails. FOLDER keeps the calls and
-the results, so a run that was interrupted goes on; empty it after a change.
+histories in which its calls can matter, the likeliest for their cost first, until one fails. FOLDER
+keeps the calls and the results, so a run that was interrupted goes on; empty it after a change.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dis
 import gc
 import importlib
 import inspect
@@ -21,16 +23,20 @@ import random
 import resource
 import sys
 import threading
+import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
 from types import FunctionType
 
+import restart_seeds
+import test_full_size as full_size
 import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 from combinations import METHODS
-from job_histories import drawn, run
+from job_histories import MISHAPS, WITH_MISHAPS, drawn, run
 
 import atoll
+from atoll.control.simulator.run import simulate
 
 FILES = """
     methods/auto/method methods/auto/policy methods/method methods/all_reduce methods/outer
@@ -50,17 +56,28 @@ FILES = """
 script's objects and the stored rounds."""
 
 SEEDS = [seed for seed in range(116) if seed < 16 or METHODS[seed % len(METHODS)] == "Auto"]
-"""`test_histories.py` runs all of these."""
-MOST_HISTORIES = 8
-_MOST_PROCESSOR_S = 15
+SEEDS += range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS), len(METHODS))
+HISTORIES = {
+    **{f"rounds {seed}": partial(run, drawn(seed)) for seed in SEEDS},
+    **{
+        f"membership {at}": lambda at=at: [*map(simulate, range(at, at + 25))]
+        for at in range(0, 150, 25)
+    },
+    **{f"restarts {seed}": partial(restart_seeds.run, seed) for seed in range(0, 64, 4)},
+    "full-size join": partial(full_size.run, full_size.JOIN),
+    "full-size return": partial(full_size.run, full_size.RETURN),
+}
+"""The tests of these simulations run all of them."""
+_MOST_TRIED_S = {"rounds": 12, "membership": 6, "restarts": 6, "full-size": 6}
+"""A simulation gets no further history for a function when those before have taken so long."""
 
 
-def in_fork(work):
+def in_fork(work, most_s: int = 120):
     """Returns the result of `work`, or None if its process has died or never ended."""
     reading, writing = os.pipe()
     if not (child := os.fork()):
         try:
-            resource.setrlimit(resource.RLIMIT_CPU, (_MOST_PROCESSOR_S, _MOST_PROCESSOR_S))
+            resource.setrlimit(resource.RLIMIT_CPU, (most_s, most_s))
             os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
             with open(writing, "w") as pipe:
                 json.dump(work(), pipe)
@@ -85,20 +102,34 @@ def functions_of_files() -> dict[str, FunctionType]:
         for one in gc.get_objects()
         if type(one) is FunctionType
         if (code := one.__code__).co_filename in files and "<" not in code.co_qualname
+        if [x.argval for x in dis.get_instructions(code)] != [0, None, None]  # It only returns.
     }
 
 
-def calls_in(seed: int, functions: dict[str, FunctionType]) -> dict[str, int]:
-    """Counts the calls of a history, which must pass."""
-    calls = Counter()
+def calls_in(history: str, functions: dict[str, FunctionType]) -> dict:
+    """Runs a history that must pass. Returns its processor time, each function's calls, and those
+    that have returned or raised something."""
+    calls, results = Counter(), Counter()
+    codes = {id(one.__code__) for one in functions.values()}
 
-    def count(frame, *_) -> None:
+    def count_result(frame, event: str, value: object) -> None:
+        results[id(frame.f_code)] += not (value is None or value is False)
+
+    def count_call(frame, *_):
+        if id(frame.f_code) not in codes:
+            return None
         calls[id(frame.f_code)] += 1
+        frame.f_trace_lines = False
+        return count_result
 
-    threading.settrace(count)
-    sys.settrace(count)
-    run(drawn(seed))
-    return {name: calls[id(one.__code__)] for name, one in functions.items()}
+    threading.settrace(count_call)
+    sys.settrace(count_call)
+    HISTORIES[history]()
+    return {
+        "seconds": time.process_time(),
+        "calls": {name: calls[id(one.__code__)] for name, one in functions.items()},
+        "results": {name: results[id(one.__code__)] for name, one in functions.items()},
+    }
 
 
 def empty(function: FunctionType) -> None:
@@ -117,10 +148,10 @@ def empty(function: FunctionType) -> None:
     function.__code__ = body.__code__.replace(co_freevars=function.__code__.co_freevars)
 
 
-def failure_without(function: FunctionType, seed: int) -> str:
+def failure_without(function: FunctionType, history: str) -> str:
     empty(function)
     try:
-        run(drawn(seed))
+        HISTORIES[history]()
     except Exception as error:  # noqa: BLE001 - the fork's top
         return f"{type(error).__name__}: {error}".partition("\n")[0][:90]
     return ""
@@ -132,35 +163,50 @@ def remembered(path: Path, work):
     return json.loads(path.read_text())
 
 
-def first_failure(function: FunctionType, calls: dict[int, int]) -> str:
-    for seed in sorted(filter(calls.get, calls), key=lambda one: -calls[one])[:MOST_HISTORIES]:
-        if (failure := in_fork(partial(failure_without, function, seed))) != "":
-            return f"seed {seed}: {failure or 'its process does not end'}"
+def first_failure(name: str, function: FunctionType, seen: dict[str, dict]) -> str:
+    kind = "calls" if function.__annotations__.get("return") == "None" else "results"
+    kind = "calls" if inspect.isgeneratorfunction(function) else kind
+
+    def promise(history: str) -> tuple[bool, float]:
+        return bool(seen[history]["results"][name]), seen[history][kind][name] / seen[history][
+            "seconds"
+        ]
+
+    tried_s = Counter()
+    for history in sorted(
+        (one for one in seen if seen[one][kind][name]), key=promise, reverse=True
+    ):
+        if tried_s[simulation := history.split()[0]] < _MOST_TRIED_S[simulation]:
+            tried_s[simulation] += (seconds := seen[history]["seconds"])
+            failure = in_fork(partial(failure_without, function, history), int(3 + 3 * seconds))
+            if failure != "":
+                return f"{history}: {failure or 'its process does not end'}"
     return ""
 
 
 def main(folder: Path, seed: int, count: int, only: str = "") -> int:
     """Tries `count` functions whose names contain `only`. Fails unless 95 % are noticed."""
     logging.getLogger("atoll").addHandler(logging.NullHandler())
-    for warming in SEEDS[:3]:  # They import what the runtime loads late.
+    for warming in ("rounds 0", "rounds 1", "restarts 0"):  # They import what is loaded late.
         with contextlib.suppress(AssertionError):  # It is reported below.
-            run(drawn(warming))
+            HISTORIES[warming]()
+    restart_seeds.undisturbed.cache_clear()
     functions = functions_of_files()
     gc.freeze()  # An island searches the heap for its schedule.
-    calls = {
+    seen = {
         one: remembered(
             folder / f"{one}.calls", partial(in_fork, partial(calls_in, one, functions))
         )
-        for one in SEEDS
+        for one in HISTORIES
     }
-    assert all(calls.values()), f"these seeds fail: {[one for one in SEEDS if not calls[one]]}"
-    of_auto = [calls[one] for one in SEEDS if drawn(one).method == "Auto"]
+    assert all(seen.values()), f"these fail: {[one for one in seen if not seen[one]]}"
+    of_auto = [seen[f"rounds {one}"]["calls"] for one in SEEDS if drawn(one).method == "Auto"]
     path = sorted(name for name in functions if any(one[name] for one in of_auto))
     print(f"the main path has {len(path)} of the {len(functions)} functions in its files")
     names = [name for name in random.Random(seed).sample(path, len(path)) if only in name][:count]
     noticed, procedures = 0, Counter()
     for name in names:
-        work = partial(first_failure, functions[name], {one: calls[one][name] for one in SEEDS})
+        work = partial(first_failure, name, functions[name], seen)
         text = remembered(folder / f"{name.replace('/', '.')}.result", work)
         noticed += bool(text)
         procedures[bool(text)] += functions[name].__annotations__.get("return") == "None"

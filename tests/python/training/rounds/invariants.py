@@ -6,7 +6,8 @@ each sample once  the journals pass the audit after each round
 nothing undone    a job goes on from the newest round that a process or a checkpoint has
 as a joiner       an island that has come back equals one that has joined at the same op
 kept objects      each step uses the job's, with all of its rounds and no step that it has dropped
-no false alarm    nothing here corrupts data, so no island may log that
+no false alarm    an island warns only of what its history can cause, and in whole sentences
+stored            checkpoints are written one at a time, and the job reports them and its resumes
 """
 
 from __future__ import annotations
@@ -21,14 +22,22 @@ from pathlib import Path
 import numpy as np
 import torch
 from arithmetic import Arithmetic
+from conduct import Conduct
 
 from atoll.compat.legacy.unshared_state import UnsharedState
+from atoll.control.membership.state import State
 from atoll.data import journal
 from atoll.storage.checkpoint import catalog
+from atoll.storage.checkpoint.checkpointer import Checkpointer
 from atoll.training.rounds.serving.server import StateServer
 from in_memory.threads import current_task
 
 _ALARMS = re.compile("corrupt|changed in memory|cannot replay|not finite|left out|no healthy")
+_MAY_BE_SAID = re.compile(
+    "no coordinator answers|waiting for the coordinator|comes back by itself"
+    "|is away with its samples|stored without this island's optimizer|^keep: "
+)
+"""The warnings that kills, outages and the drawn options can cause."""
 
 _REPORT_S = 0.1
 """A lone island commits without the coordinator, which cannot wait for a round that it has not
@@ -75,34 +84,57 @@ class Invariants(logging.Handler):
         self.methods, self.seen = {}, Counter()
         self._arithmetic = Arithmetic(self._require)
         self.round, self.rolled_back_to = 0, None
+        self.expected, self.heard, self.events = [], [], []
+        """Patterns of the alarms that a fault must cause, those alarms, and the job's events."""
+        self.conduct, self._writing, self._said = {}, set(), []
         self._kept, self._rounds, self._states, self._entries = {}, {}, {}, {}
         self._journals, self._beginnings = (
             defaultdict(list),
             [],
         )  # (view, round) that the job has begun from
         self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
+        self._has_last_op = False
         self._origins = set()  # of the kept objects that the job has begun with
         self._gave_up = {}  # the round for which an island has found none to copy
         self._warned_of = set()  # the rounds that begin with fresh or earlier objects
         self._ended_without = set()  # the origins that have warned at the end of their loop
+        self._too_late = set()  # the origins that have entered after a member's last op
         self._left_behind = set()  # the origins of members that have seen another one finish
         self._first_round = {}  # in which an island that has entered will train, if that is known
         self._trained = defaultdict(set)  # the islands of each round
         self._first_steps = Counter()  # the job's steps before each round
 
     def __enter__(self) -> None:
-        logging.getLogger("atoll").addHandler(self)
+        (logger := logging.getLogger("atoll")).addHandler(self)
+        self._level = logger.level
+        logger.setLevel(logging.INFO)
         seed = StateServer.seed
 
         def seed_and_check(server, *arguments) -> None:
             self._check_nothing_undone(server.shared)
             seed(server, *arguments)
 
+        def publish_and_note(state, kind: str, text: str, publish=State.publish, **named) -> None:
+            self.events.append((kind, text))
+            self._require(not re.search(r"\bNone\b", text), "no false alarm", text)
+            publish(state, kind, text, **named)
+
+        def write_and_check(checkpointer, *arguments, write=Checkpointer.write, **named) -> str:
+            self._require(checkpointer not in self._writing, "stored", "two writes at once")
+            self._writing.add(checkpointer)
+            try:
+                return write(checkpointer, *arguments, **named)
+            finally:
+                self._writing.discard(checkpointer)
+
+        self._host.scheduler.patch.setattr(State, "publish", publish_and_note)
+        self._host.scheduler.patch.setattr(Checkpointer, "write", write_and_check)
         self._host.scheduler.patch.setattr(StateServer, "seed", seed_and_check)
         self._host.scheduler.patch.setattr("atoll.session.session.append", self._record)
 
     def __exit__(self, *_: object) -> None:
         logging.getLogger("atoll").removeHandler(self)
+        logging.getLogger("atoll").setLevel(self._level)
 
     def _require(self, holds: object, name: str, text: str) -> None:
         """The job's code could catch an exception, so this one goes to the scheduler."""
@@ -115,7 +147,13 @@ class Invariants(logging.Handler):
             return
         island, text = task.process.name, record.getMessage()
         self._say(island, record.levelname, text)
-        self._require(not (_ALARMS.search(text) or record.exc_info), "no false alarm", text)
+        self._said.append(text)
+        if any(re.search(one, text) for one in self.expected):
+            self.heard.append(text)
+            return
+        is_due = record.levelno < logging.WARNING or _MAY_BE_SAID.search(text)
+        is_alarm = _ALARMS.search(text) or record.exc_info or re.search(r"\bNone\b", text)
+        self._require(is_due and not is_alarm, "no false alarm", text)
         if text.startswith("keep:") and re.search("fresh|earlier checkpoint", text):
             self._check_fresh(island, text)
         if text.startswith("keep: the loop has ended before"):
@@ -146,10 +184,10 @@ class Invariants(logging.Handler):
     def watch_objects(self, island: str, schedule, average) -> None:
         self._kept[island] = schedule, average
 
-    def watch_method(self, outer, first_model, *, on_entered) -> None:
+    def watch_method(self, outer, first_model, *, step_s: float, on_entered) -> None:
         rounds, island = outer.rounds, outer.rounds.session.island
         self._arithmetic.watch(rounds, first_model)
-        self.methods[island] = outer
+        self.methods[island], self.conduct[island] = outer, Conduct(outer, step_s, self._require)
         absorb, on_joined = rounds.absorb, rounds.schedule.on_joined
 
         def absorb_and_check(**options):
@@ -162,6 +200,11 @@ class Invariants(logging.Handler):
             self._check_entry(rounds, has_come_back=True)
             on_entered()
 
+        def finish_and_note(finish=rounds.finish_kept) -> None:
+            self._has_last_op = True
+            finish()
+
+        rounds.finish_kept = finish_and_note
         rounds.absorb, rounds.schedule.on_joined = absorb_and_check, come_back_and_check
         self._check_entry(rounds, has_come_back=False)
         on_entered()
@@ -172,12 +215,14 @@ class Invariants(logging.Handler):
 
     def finished(self, island: str) -> None:
         """Called when an island's loop has ended, and its script would save the kept objects."""
-        # A joiner is only warned if it has entered after the last op, or if the proxy of a late
-        # member (`straggler_s`) waits in a further one.
-        rounds = self.methods[island].rounds
-        holders = rounds.accounting.shares.holders(max(rounds.running, rounds.round))
-        may_miss = hasattr(rounds.schedule, "_proxy") or rounds.session.peer_id not in holders
-        if not (may_miss and self._kept[island][1].made_as in self._ended_without):
+        # An island that enters when the others' loops have ended can only be warned. So can one
+        # that a late member's proxy (`straggler_s`) awaits in a further op, and so cannot serve.
+        has_proxy = hasattr(self.methods[island].rounds.schedule, "_proxy")
+        average = self._kept[island][1]
+        if not (
+            (has_proxy or average.made_as in self._too_late)
+            and average.made_as in self._ended_without
+        ):
             self._check_origin(island)
         self._left_behind |= {self._kept[name][1].made_as for name in self.methods}
 
@@ -230,6 +275,9 @@ class Invariants(logging.Handler):
         self._first_steps.clear()
         self._trained.clear()
         self._has_resumed |= shared.beginning is not None
+        if shared.beginning is not None and shared.beginning.round == shared.round:
+            text = f"restored round {shared.round}"
+            self._require(any(text in one for one in self._said), "stored", f"nobody has {text}")
         self._beginnings.append((shared.session.view.epoch, shared.round))
         if to is not None:
             self._require(shared.round == to, "nothing undone", f"round {shared.round}, not {to}")
@@ -246,6 +294,11 @@ class Invariants(logging.Handler):
 
     def _check_entry(self, rounds, *, has_come_back: bool) -> None:
         session = rounds.session
+        if self._has_last_op:
+            self._too_late.add(self._kept[session.island][1].made_as)
+        if not rounds.has_share:
+            is_said = any(one.startswith("shared state: ") for one in self._said)
+            self._require(is_said, "true reports", f"{session.island} has reported no fetch")
         self._say(session.island, f"enters at op {rounds.op_number}, round {rounds.round}")
         self._first_round[session.island] = rounds.running if rounds.has_share else None
         if rounds.has_share:  # The job begins again, and islands restore their own checkpoints.
@@ -288,6 +341,7 @@ class Invariants(logging.Handler):
     def before_step(self, island: str) -> None:
         rounds, (schedule, average) = self.methods[island].rounds, self._kept[island]
         self._check_origin(island)
+        self.conduct[island].before_step()
         is_first = self._first_round.pop(island, -1) in (None, rounds.running)
         self._trained[rounds.running].add(island)
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")

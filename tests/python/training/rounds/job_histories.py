@@ -11,8 +11,10 @@ from __future__ import annotations
 import gc
 import itertools
 import logging
+import math
 import os
 import random
+import re
 import sys
 import tempfile
 import time
@@ -31,8 +33,11 @@ from invariants import Invariants
 
 import atoll
 from atoll import errors
+from atoll.control.membership.events import DrainRequested
 from atoll.control.membership.steering import Order
 from atoll.storage.checkpoint import rollbacks
+from atoll.storage.checkpoint.local import LocalDraft
+from atoll.training.job.operator_commands import PAUSED
 from atoll.training.rounds.serving import past_steps
 from atoll.training.rounds.state.shared import RoundState
 from in_memory.host import Host
@@ -42,6 +47,9 @@ FAULTS = {"kill": 2, "join": 3, "outage": 4, "blackout": 2, "rollback": 1}
 FAULTS |= {"power_cut": 1, "lost_coordinator": 1, "reboot": 2}
 """Their weights. An outage cuts off one island, and a blackout expels all of them. A power cut hits
 one island's machine, and a reboot all machines, which return in any order."""
+MISHAPS = ("nan", "spike", "strangers", "orders", "drain", "slow_disk")
+"""From seed `WITH_MISHAPS` on, a history begins with one of these."""
+WITH_MISHAPS = 1200
 _DAY_S = 86400.0
 
 _TIMEOUTS = {"silence_s": 0.5, "heartbeat_s": 0.1, "dial_timeout_s": 1.0}
@@ -57,6 +65,14 @@ _COORDINATOR = {
 }
 """The real timeouts in about the same proportions, so that an outage lasts a few rounds."""
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
+_MISTAKES = {
+    "shape": r"MismatchError.*scale",
+    "length": r"MismatchError.*sync_every",
+    "eps": r"MismatchError.*eps",
+    "option": r"MisuseError.*sync_every",
+    "job": r"CannotJoin.*other",
+}
+"""What an island must be told whose script differs in this."""
 _MOST_RESTARTS = 8
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
@@ -137,6 +153,12 @@ def drawn(seed: int) -> History:
     if rng.random() < 0.25:
         last = Fault(kind=rng.choice(["reset", "last_join"]), round=5, lasts_s=4.0)
         history = replace(history, faults=(*faults, replace(last, delay_s=rng.uniform(0, 0.4))))
+    if seed >= WITH_MISHAPS:
+        kind = MISHAPS[seed // len(METHODS) % len(MISHAPS)]
+        first = Fault(kind=kind, round=3, delay_s=rng.uniform(0, 0.2))
+        history = replace(
+            history, faults=(first, replace(faults[0], island="b")), founders=2, rounds=12
+        )
     return history
 
 
@@ -183,7 +205,7 @@ class Job:
         )
         self.checks = Invariants(self.host, folder, self.say)
         self.processes, self.starts, self._numbers = {}, Counter(), itertools.count()
-        self._held_until_s, self._twins = 0.0, set()
+        self._held_until_s, self._twins, self._spoils, self._drained = 0.0, set(), {}, set()
         self._faults, self._random = [*history.faults], random.Random(history.seed)
 
     def say(self, *words: object) -> None:
@@ -212,6 +234,12 @@ class Job:
             assert self.checks.round >= self.history.rounds, "all islands have ended too early"
             stored = max(self.checks.stored(), default=0)
             assert stored >= self.history.rounds, f"nothing undone: only round {stored} is stored"
+            self._check_end()
+
+    def _check_end(self) -> None:
+        kinds = Counter(kind for kind, _ in self.checks.events)
+        assert len({*self.checks.stored()}) > 1 or self.history.rounds < 5, "stored: only the end"
+        assert kinds["checkpoint"], "stored: the job has reported no checkpoint"
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -295,13 +323,83 @@ class Job:
             self.host.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
             time.sleep(1.0)  # Rollbacks are numbered by the second.
 
+    # --- mishaps, in which all machines stay up ---------------------------------------------------
+
+    def _nan(self, fault: Fault, factor: float = math.nan, alarm: str = "its update is left out"):
+        """One step spoils an island's weights. The job leaves its work out, and resets it."""
+        self.checks.expected += [alarm]
+        self._spoils[fault.island] = factor
+        self._wait_until(lambda: self.checks.heard, "no island has said so")
+
+    def _spike(self, fault: Fault) -> None:
+        self._nan(fault, -1000.0, "this island is left out")
+
+    def _strangers(self, fault: Fault) -> None:
+        """Islands with a mistake in their script are refused, and the job goes on."""
+        for mistake, text in _MISTAKES.items():
+            refusals, name = [], mistake.replace("_", "-")
+            script = partial(self._try_to_join, name, mistake, refusals)
+            process = self.host.start(name, script)
+            self._wait_until(refusals.copy, f"{name} is neither in nor out")
+            self.host.kill(process)
+            assert re.search(text, refusals[0]), f"refused: {name} gets {refusals[0]}"
+
+    def _orders(self, fault: Fault) -> None:
+        """An operator changes the rounds' length, and pauses the job."""
+        if not all(one.rounds.has_ledger for one in self.checks.methods.values()):
+            return
+        methods, order = self.checks.methods, partial(Order, author="ann", unix_s=time.time())
+        self.host.post(order(kind="set", values={"sync_every": 6}))
+        self.host.post(order(kind="pause"))
+        sessions = [one.rounds.session for one in methods.values()]
+        self._wait_until(lambda: all(x.activity.work == PAUSED for x in sessions), "no pause")
+        last = max(one.round for one in methods.values())
+        self._wait_until(lambda: last in self.checks.stored(), "the paused round is not stored")
+        self.host.post(order(kind="resume"))
+        lengths = {one.settings["sync_every"] for one in methods.values()}
+        assert lengths == {6}, f"obeyed: the rounds have {lengths} steps"
+
+    def _drain(self, fault: Fault) -> None:
+        self._drained.add(fault.island)
+        self.host.post(DrainRequested(island=fault.island, message="the test says so"))
+        self._wait_until(lambda: fault.island not in self.processes, "it has not left")
+        self._wait_until(lambda: self.host.machine.status(0).departures, "the job has not noticed")
+        departures = self.host.machine.status(0).departures
+        assert departures == {"drained": 1}, f"obeyed: the job counts {departures}"
+
+    def _slow_disk(self, fault: Fault) -> None:
+        self.checks.expected += ["checkpoint skipped"]
+        _slow_down(self.host.scheduler.patch, LocalDraft, "commit", fault.lasts_s)
+
+    def _wait_until(self, is_true, text: str) -> None:
+        end_s = time.monotonic() + 10
+        while not is_true():
+            assert time.monotonic() < end_s, f"obeyed: {text}"
+            time.sleep(STEP_S / 2)
+
+    def _try_to_join(self, island: str, mistake: str, refusals: list[str]) -> None:
+        model, options = Model(), self._options()[0]
+        inner = torch.optim.AdamW(
+            model.parameters(), lr=1.0, eps=1e-4 if mistake == "eps" else 1e-8
+        )
+        if mistake == "shape":
+            model.scale.data = torch.ones(WIDTH + 1)
+        options |= {"length": {"sync_every": 7}, "option": {"sync_every": -1}}.get(mistake, {})
+        settings = self.host.settings | _TIMEOUTS | {"island": island}
+        try:
+            with atoll.join(settings | ({"job": "other"} if mistake == "job" else {})) as session:
+                getattr(atoll, self.history.method)(session, model, inner, **options)
+                refusals.append("no error")
+        except errors.AtollError as error:
+            refusals.append(repr(error))
+
     # --- islands ----------------------------------------------------------------------------------
 
     def _new_name(self) -> str:
         return "abcdefgh"[len(self.starts)]
 
     def _start(self, island: str, after_s: float = 0.0) -> None:
-        if island not in self.processes:
+        if island not in {*self.processes, *self._drained}:
             self.starts[island] += 1
             assert self.starts[island] <= _MOST_RESTARTS, f"{island} keeps failing"
             ahead_s = self._random.uniform(-_DAY_S, _DAY_S) * self.history.has_wrong_clocks
@@ -325,12 +423,16 @@ class Job:
         else:
             self._stop(island)
 
+    def _options(self) -> tuple[dict, bool, bool]:
+        """Returns the method's, and whether the data are a stream and private."""
+        options = {"sync_every": 4, **self.history.options}
+        options |= {"fragments": 2} if self.history.method == "StreamingDiLoCo" else {}
+        return options, options.pop("stream", False), options.pop("private", False)
+
     def _train(self, island: str) -> None:
         """An ordinary script, except that arithmetic takes the place of the gradient."""
         history, model, average = self.history, Model(), Average(next(self._numbers))
-        options = {"sync_every": 4, **history.options}
-        options |= {"fragments": 2} if history.method == "StreamingDiLoCo" else {}
-        is_stream, is_private = (options.pop(name, False) for name in ("stream", "private"))
+        options, is_stream, is_private = self._options()
         inner = torch.optim.AdamW(model.parameters(), lr=1.0)
         schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.99)
         keep = {"average": average} | ({"schedule": schedule} if history.keeps_schedule else {})
@@ -344,21 +446,33 @@ class Job:
         self.checks.watch_objects(island, schedule, average)
         with atoll.join(settings) as session:
             outer = getattr(atoll, history.method)(session, model, inner, keep=keep, **options)
-            self.checks.watch_method(outer, Model(), on_entered=self._wait_for_twins)
+            self.checks.watch_method(outer, Model(), step_s=step_s, on_entered=self._wait_for_twins)
             limits = {"rounds": history.rounds, "private": is_private}
+            compute, wait = partial(self._compute, island), partial(self._wait, island, step_s)
             for batch in session.batches(data, batch_size=2, collate=sum, **limits):
-                self.checks.before_step(island)
-                for parameter in model.parameters():
-                    parameter.data.mul_(1 - (SAMPLES + batch) / 2**18)
+                compute(model, batch, outer.running)
                 schedule.step()
                 average.update(outer.running)
-                time.sleep(step_s)
-                while self._must_wait_for_faults(history.rounds - outer.running):
-                    time.sleep(STEP_S)
-                if island not in self._twins:
-                    self._wait_for_twins()
+                wait(outer)
                 outer.step()
-            self.checks.finished(island)
+            if island not in self._drained:
+                self.checks.finished(island)
+        self.checks.conduct[island].after_session()
+
+    def _compute(self, island: str, model: Model, batch: int, round_: int) -> None:
+        """In the loop itself, atoll would search this job for the script's variables."""
+        self.checks.before_step(island)
+        factor = self._spoils.pop(island, 1 - (SAMPLES + batch) / 2**18)
+        frozen = self.history.method == "Auto" and round_ > 2  # a row, from then on
+        for parameter in model.parameters():
+            parameter.data[int(frozen and parameter.dim() > 1) :].mul_(factor)
+
+    def _wait(self, island: str, step_s: float, outer) -> None:
+        time.sleep(step_s)
+        while self._must_wait_for_faults(self.history.rounds - outer.running):
+            time.sleep(STEP_S)
+        if island not in self._twins:
+            self._wait_for_twins()
 
     def _must_wait_for_faults(self, rounds_left: int) -> bool:
         """The job must not end before them."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 import torch._dynamo
-from job_histories import Fault, History, Model, drawn, run
+from job_histories import WITH_MISHAPS, Fault, History, Model, drawn, run
 
 from atoll.control.membership import orders
 from atoll.control.membership.records import Peer
@@ -40,6 +40,12 @@ TWO_JOINERS = 116
     "seed", [*range(SEEDS), TWO_JOINERS, *map(full, range(SEEDS, SEEDS + 100))]
 )
 def test_a_history_keeps_the_invariants(seed):
+    run(drawn(seed))
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + 48))
+def test_a_history_with_a_mishap_keeps_the_invariants(seed):
     run(drawn(seed))
 
 
