@@ -189,7 +189,7 @@ _add(
     "a limit of steps",
     "by epoch",
     "stop",
-    after_epoch="if job.controller.progress.samples >= 3 * 24:\n    break  # range",
+    after_epoch="if DONE >= 3:\n    break  # range",
 )
 _add(
     "the best model in memory",

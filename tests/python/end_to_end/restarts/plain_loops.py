@@ -151,7 +151,7 @@ def written(
         functions = "def train():\n" + _indented(f"global {', '.join(names)}\n" + inner)
         inner = "train()\n"
     if epochs:
-        between = lines("after_epoch")
+        between = lines("after_epoch").replace("DONE", done)
         if "held_out" in between:
             between = _EVALUATION.format(done=done) + between
         between = "if session.leaving:\n    break\n" * is_guarded + between
