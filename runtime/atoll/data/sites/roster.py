@@ -166,7 +166,8 @@ def admitted(roster: Roster, claims: Mapping[bytes, Claim], members: Collection[
     left = {reader.site for reader in roster.readers if reader.peer in claims}
     staying = (r for r in roster.readers if r.peer in members and r.peer not in claims)
     roster = replace(roster, readers=tuple(staying))
-    for peer, claim in claims.items():
+    known = {site.data.name for site in roster.sites}  # A new island must not take their place.
+    for peer, claim in sorted(claims.items(), key=lambda item: item[1].name not in known):
         try:
             at = site_of(roster, claim, peer)
         except MismatchError:
