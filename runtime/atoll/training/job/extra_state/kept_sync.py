@@ -88,8 +88,7 @@ class KeptSync:
         self._is_new = True  # until it has had the job's objects
         self.unseeded: tuple[str, ...] = ()
         """The objects that `seed` has found no state for. A checkpoint's own state may have it."""
-        self.loaded_by_script: Collection[str] = ()
-        """The objects that came from the same file as `resume_from`."""
+        self._loaded_by_script: Collection[str] = ()
         self._latest: KeptSnapshot | None = None  # a fallback in case all other islands are lost
         self._captured: tuple[KeptSnapshot, ...] = ()
         self._undo: tuple[KeptSnapshot, ...] = ()  # of the same rounds, with more objects
@@ -161,7 +160,7 @@ class KeptSync:
         elif trains and self._missing:
             self.seed(None)
         self._check_return(round_)
-        fresh = named([name for name in self.unseeded if name not in self.loaded_by_script])
+        fresh = named([name for name in self.unseeded if name not in self._loaded_by_script])
         self.unseeded = ()
         if fresh and round_ > 0 and not self._session.shard:
             logger.warning("keep: round %d begins without %s, which start fresh", round_, fresh)
@@ -236,6 +235,10 @@ class KeptSync:
         """Records that all objects already hold the job's state, so none is fetched."""
         self.resting.load_slices_later(None)
         self._missing, self._left_at, self.unseeded = (), None, ()
+
+    def note_loaded_by_script(self, names: Collection[str]) -> None:
+        """Takes the objects that came from the same file as `resume_from`."""
+        self._loaded_by_script = names
 
     def mark_earlier(self) -> None:
         """Records that the objects in `unseeded` have come from an earlier checkpoint."""

@@ -135,7 +135,7 @@ class SavedRounds(SavedState):
         """Calls `RoundState.resume_from` with what a script or a trainer has saved. Changed
         settings take effect as after a checkpoint of atoll's."""
         if (sync := self._server.kept_sync) is not None:
-            sync.loaded_by_script = state.get(LOADED, ())
+            sync.note_loaded_by_script(state.get(LOADED, ()))
         has_vectors, own = state.get("position") is None, self._state.settings
         values: Any = state if has_vectors else state["position"]
         if isinstance(values, int) or values.get("settings", own) == own:
