@@ -174,7 +174,7 @@ def first_failure(name: str, function: FunctionType, seen: dict[str, dict]) -> s
 
     tried_s = Counter()
     for history in sorted(
-        (one for one in seen if seen[one][kind][name]), key=promise, reverse=True
+        (one for one in seen if seen[one][kind].get(name)), key=promise, reverse=True
     ):
         if tried_s[simulation := history.split()[0]] < _MOST_TRIED_S[simulation]:
             tried_s[simulation] += (seconds := seen[history]["seconds"])
@@ -201,7 +201,7 @@ def main(folder: Path, seed: int, count: int, only: str = "") -> int:
     }
     assert all(seen.values()), f"these fail: {[one for one in seen if not seen[one]]}"
     of_auto = [seen[f"rounds {one}"]["calls"] for one in SEEDS if drawn(one).method == "Auto"]
-    path = sorted(name for name in functions if any(one[name] for one in of_auto))
+    path = sorted(name for name in functions if any(one.get(name) for one in of_auto))
     print(f"the main path has {len(path)} of the {len(functions)} functions in its files")
     names = [name for name in random.Random(seed).sample(path, len(path)) if only in name][:count]
     noticed, procedures = 0, Counter()

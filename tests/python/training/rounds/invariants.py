@@ -35,7 +35,11 @@ from in_memory.threads import current_task
 _ALARMS = re.compile("corrupt|changed in memory|cannot replay|not finite|left out|no healthy")
 _MAY_BE_SAID = re.compile(
     "no coordinator answers|waiting for the coordinator|comes back by itself"
-    "|is away with its samples|stored without this island's optimizer|^keep: "
+    "|samples of pass|stored without this island's optimizer|^keep: |goes on with other bits"
+    "|this island was late for|likely to diverge|That checkpoint is pinned|was set during the run"
+    "|no other island has supplied"
+    # The script's steps lie on one line with the exchanges, so one can undo another.
+    "|back to its value before the exchange"
 )
 """The warnings that kills, outages and the drawn options can cause."""
 

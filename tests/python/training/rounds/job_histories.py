@@ -156,9 +156,9 @@ def drawn(seed: int) -> History:
     if seed >= WITH_MISHAPS:
         kind = MISHAPS[seed // len(METHODS) % len(MISHAPS)]
         first = Fault(kind=kind, round=3, delay_s=rng.uniform(0, 0.2))
-        history = replace(
-            history, faults=(first, replace(faults[0], island="b")), founders=2, rounds=12
-        )
+        # After a drain, a job that loses its last island waits for an operator.
+        then = replace(faults[0], island="b", kind="join" if kind == "drain" else faults[0].kind)
+        history = replace(history, faults=(first, then), founders=2, rounds=12)
     return history
 
 
