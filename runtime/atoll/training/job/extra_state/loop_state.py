@@ -154,8 +154,10 @@ class LoopState(Stateful):
     @property
     def has_variables(self) -> bool:
         """Whether a joiner needs the state of exactly its first step."""
-        used = self._watched.used.values()
-        return bool(self._script.kept) or any(self._is_seen_through(one.get()) for one in used)
+        used, assigned = self._watched.used.values(), self._watched.assigned
+        sets_rate = any(path.endswith("['lr']") for path in assigned)
+        is_used = any(self._is_seen_through(one.get()) for one in used)
+        return bool(self._script.kept) or sets_rate or is_used
 
     def leave_alone(self, value: object) -> None:
         """Names an object that a trainer's callback restores."""
