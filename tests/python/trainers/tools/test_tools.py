@@ -4,6 +4,7 @@ Each tool has an environment of its own, which `make test-yaml` installs.
 """
 
 import contextlib
+import itertools
 import os
 import re
 import signal
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import tool_site
-from tool_site import COMMANDS, RATE, WARMUP, adapter_of, checkpoints
+from tool_site import COMMANDS, EPOCHS, RATE, WARMUP, adapter_of, checkpoints
 
 import atoll_launcher
 import launched
@@ -169,4 +170,7 @@ def test_a_job_survives_a_kill_and_resumes_from_the_tools_checkpoints(tool, tmp_
     # The others pack into a stream, at whose end an island waits while the other reads its rest.
     assert sat_out == 0 if tool.name == "llamafactory" else sat_out >= 0
     assert stored + len(rates) >= len(rates_of(tool.plain)) - 2, "no part of an epoch is skipped"
-    assert rates == sorted(rates, reverse=True), "the warm-up is not repeated"
+    assert rates[0] == max(rates) < RATE, "the warm-up is not repeated"
+    # At a stream's end, a round counts on samples that the other island turns out not to have.
+    rises = sum(later > earlier for earlier, later in itertools.pairwise(rates))
+    assert rises <= EPOCHS * (tool.name != "llamafactory")
