@@ -117,6 +117,8 @@ def written(
     epochs = next((idiom.epochs for idiom in idioms if idiom.epochs), epochs)
     more = "".join(idiom.arguments for idiom in idioms)
     done = "job.controller.progress." + ("steps / 4" if "steps" in batches else "samples / 24")
+    if is_replica and "samples" in done:  # Three samples make no step of four replicas.
+        done = "math.ceil(job.controller.progress.samples / 4) / 6"
     now = {"chunks": "job.controller.position.steps // 4", "steps": "0"}.get(loop, "job.data_epoch")
     by_epoch = values("by_epoch", **({"epoch": "epoch"} if epochs else {}))
 
