@@ -5,7 +5,7 @@ default method, except those that are empty already. An emptied function returns
 `undo_fixes.py FOLDER --empty` is the command.
 
 Each history runs in a fork of one process that has imported everything. A function gets only the
-histories in which its calls can matter, the likeliest for their cost first, until one fails. FOLDER
+histories in which its calls can matter, cheap and unlike ones first, until one fails. FOLDER
 keeps the calls and the results, so a run that was interrupted goes on; empty it after a change.
 """
 
@@ -30,7 +30,6 @@ from pathlib import Path
 from types import FunctionType
 
 import restart_seeds
-import test_full_size as full_size
 import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 from combinations import METHODS
 from job_histories import MISHAPS, WITH_MISHAPS, drawn, run
@@ -64,11 +63,8 @@ HISTORIES = {
         for at in range(0, 150, 25)
     },
     **{f"restarts {seed}": partial(restart_seeds.run, seed) for seed in range(0, 64, 4)},
-    "full-size join": partial(full_size.run, full_size.JOIN),
-    "full-size return": partial(full_size.run, full_size.RETURN),
 }
-"""The tests of these simulations run all of them."""
-_MOST_TRIED_S = {"rounds": 12, "membership": 6, "restarts": 6, "full-size": 6}
+_MOST_TRIED_S = {"rounds": 10, "restarts": 2, "membership": 1}
 """A simulation gets no further history for a function when those before have taken so long."""
 
 
@@ -163,24 +159,36 @@ def remembered(path: Path, work):
     return json.loads(path.read_text())
 
 
-def first_failure(name: str, function: FunctionType, seen: dict[str, dict]) -> str:
-    kind = "calls" if function.__annotations__.get("return") == "None" else "results"
-    kind = "calls" if inspect.isgeneratorfunction(function) else kind
+def in_order(name: str, kind: str, seen: dict[str, dict]) -> list[str]:
+    """Returns the histories with such calls of a function. The first has the most for its cost, and
+    each further one calls the most functions for its cost that those before have not."""
+    left = {one: {n for n, count in seen[one]["calls"].items() if count} for one in seen}
+    left = {one: called for one, called in left.items() if seen[one][kind].get(name)}
+    order, covered = [], set()
 
-    def promise(history: str) -> tuple[bool, float]:
-        return bool(seen[history]["results"][name]), seen[history][kind][name] / seen[history][
+    def promise(one: str) -> tuple[float, float]:
+        new = len(left[one] - covered) if order else bool(seen[one]["results"][name])
+        return new / (seen[one]["seconds"] if order else 1), seen[one][kind][name] / seen[one][
             "seconds"
         ]
 
-    tried_s = Counter()
-    for history in sorted(
-        (one for one in seen if seen[one][kind].get(name)), key=promise, reverse=True
-    ):
-        if tried_s[simulation := history.split()[0]] < _MOST_TRIED_S[simulation]:
-            tried_s[simulation] += (seconds := seen[history]["seconds"])
-            failure = in_fork(partial(failure_without, function, history), int(3 + 3 * seconds))
-            if failure != "":
-                return f"{history}: {failure or 'its process does not end'}"
+    while left:
+        order.append(max(left, key=promise))
+        covered |= left.pop(order[-1])
+    return order
+
+
+def first_failure(name: str, function: FunctionType, seen: dict[str, dict]) -> str:
+    is_procedure = function.__annotations__.get("return") == "None"
+    kind = "calls" if is_procedure or inspect.isgeneratorfunction(function) else "results"
+    for simulation, most_s in _MOST_TRIED_S.items():
+        tried_s, own = 0.0, {one: seen[one] for one in seen if one.startswith(simulation)}
+        for history in in_order(name, kind, own):
+            if tried_s < most_s:
+                tried_s += (seconds := seen[history]["seconds"])
+                failure = in_fork(partial(failure_without, function, history), int(3 + 3 * seconds))
+                if failure != "":
+                    return f"{history}: {failure or 'its process does not end'}"
     return ""
 
 
