@@ -329,6 +329,8 @@ class Job(logging.Handler):
             lines = traceback.extract_tb(error.__traceback__)[-3:]
             where = " > ".join(f"{Path(one.filename).stem}:{one.lineno}" for one in lines)
             life.error = f"{error!r} in {where}"
+            if life.said and life.said[-1][1].startswith("the script has ended in its epoch"):
+                life.error += f", after: {life.said.pop()[1]}"  # It is raised if nothing else is.
             self.say(life.island, life.error)
         if life.result:
             self.host.scheduler.after(_USER_S, partial(self._stop_if_missed, life.island))
