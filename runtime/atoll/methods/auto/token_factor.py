@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 
-SCALE = 5.5
-ERROR = 0.27
+SCALE = 3.3
+ERROR = 0.05
 """No measured factor is more than 1 + ERROR times the law's, or so many times less."""
-MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (4,), (24, 103), 131_392
+MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 203), 131_392
 """The jobs' numbers of islands, their fewest and most rounds, and their largest model."""
 
 
