@@ -144,7 +144,7 @@ class FollowingSchedules:
         # A joiner's copy may be two rounds old. A script may also advance its schedule after
         # `outer.step()`, one step later.
         is_recent = one.is_kept and lag <= 2 * self._controller.progress_state.pace.steps + 1
-        return int(count != own_steps) if is_recent else lag
+        return int(count != own_steps or self._missed > 0) if is_recent else lag
 
     def _length_in_run(self, schedule: Any) -> int:
         """Returns a schedule's steps if they are the whole run's for some number of islands."""
