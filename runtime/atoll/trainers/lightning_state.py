@@ -130,6 +130,8 @@ class Saver:
         self._undone: set[str] = set()
         self._unsure: set[str] = set()
         """The checkpoints that another island has chosen. This disk may have none, or another."""
+        self._homes: dict[str, list[str]] = {}
+        """The island that has saved each of those, and its path there."""
 
     def begin(self, overrides: Overrides) -> None:
         self._former = FormerBests(self._rounds.session, self._name)
@@ -163,18 +165,25 @@ class Saver:
         self._files.add(path)
         self._undone.discard(path)
         self._unsure.discard(path)
+        self._homes.pop(path, None)
 
     def read(self) -> Values:
         progress = {name: getattr(self.callback, name, None) for name in _PROGRESS}
         own = {"files": sorted(self._files), "unsure": sorted(self._unsure)}
-        return {**self.callback.state_dict(), **progress, **own}
+        island, bests = self._rounds.method.rounds.session.island, self.callback.best_k_models
+        homes = {path: self._homes.get(path, [island, path]) for path in bests}
+        return {**self.callback.state_dict(), **progress, **own, "homes": homes}
 
     def load(self, values: Values) -> None:
         callback, is_own = self.callback, self._rounds.kept.is_own
         state = {**self.read(), **values}
         files, unsure, folder = state.pop("files"), state.pop("unsure"), state["dirpath"]
+        island, homes = self._rounds.method.rounds.session.island, state.pop("homes")
+        own = {path: there for path, (saver, there) in homes.items() if saver == island}
 
         def here(path: str) -> str:
+            if path in own:
+                return str(own[path])
             is_moved = path and not is_own and folder and path.startswith(folder)
             return str(callback.dirpath) + path.removeprefix(folder) if is_moved else path
 
@@ -184,7 +193,8 @@ class Saver:
         callback.load_state_dict(state | {"dirpath": callback.dirpath})
         for name in _PROGRESS:
             setattr(callback, name, state[name])
-        self._unsure = {*unsure} if is_own else {*callback.best_k_models}
+        self._unsure = {*unsure} if is_own else {*callback.best_k_models} - {*own.values()}
+        self._homes = {here(path): [*home] for path, home in homes.items()}
         if self._trainer.is_global_zero:
             for path in callback.best_k_models:
                 self._former.bring_back(path)
