@@ -409,7 +409,9 @@ class TrainerRounds:
     def _movable(self, schedule: object, rate: float) -> MovableSchedule:
         movable = self._made.get(schedule) or MovableSchedule(schedule)
         movable.rate = rate
-        self.method.rounds.script.loop.following.leave_alone(schedule)
+        loop = self.method.rounds.script.loop
+        loop.following.leave_alone(schedule)
+        loop.state.has_schedule = True
         return movable
 
     def look(self) -> None:

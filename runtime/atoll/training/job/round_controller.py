@@ -96,7 +96,7 @@ class RoundController:
         pace = self._progress_state.pace
         own = self._tally
         islands = max(1, len(self._ledger.shares))
-        steps = own.steps - min(self._entered.values())
+        steps = own.steps - min(self._entered.values(), default=own.steps)
         ahead = Work(steps, own.now.samples * islands, own.now.tokens * islands)
         ahead = work_of(steps, pace) if pace.steps else ahead
         if self._assigned[0]:  # The last round may have had other members.
