@@ -67,7 +67,6 @@ _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors
 _MOST_STARTS = 8
 _USER_S = 100.0
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-_SAVES = re.compile(r"\.save(_state)?\(")
 _LINE = re.compile(rf"{re.escape(FILE)}:(\d+)")
 
 
@@ -84,7 +83,7 @@ class Script:
         marks = ("# lost", "# lost in an outage")[: 1 + ("outage" in kinds)]
         runs_on = {"sigterm", "stop"} & {*kinds} and "session.leaving" not in self.text
         lines = enumerate(self.text.splitlines(), 1)
-        return {n for n, one in lines if one.endswith(marks) or (runs_on and _SAVES.search(one))}
+        return {n for n, one in lines if one.endswith(marks) or (runs_on and "torch.save(" in one)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -168,7 +168,8 @@ def flow_of(tree: ast.Module, frame: Frame, names: Names) -> Flow:
         and (named & varying[0] or any(_overlaps(p, conditions) for p in varying[1]))
     ]
     if not any(getattr(one, "attr", "") == "leaving" for one in _own_nodes(region)):
-        flow.unguarded = [line for line, _, _ in whole.saves if is_between(line)]
+        resumable = flow.calls.get(".save_state")  # Accelerate's also gets the job's position.
+        flow.unguarded = [at for at, _, _ in whole.saves if is_between(at) and at != resumable]
     return flow
 
 
