@@ -25,7 +25,7 @@ _BESIDE_AUTO = {
     "sparseloco": 4.6,
     "noloco": 1.6,
 }
-"""Each method's cost as a multiple of Auto's, in the small study's runs of 27 rounds."""
+"""Each method's cost as a multiple of Auto's without its warm-up, in runs of 27 rounds."""
 _PUBLISHED_ISLANDS, _PUBLISHED_STEPS = 4, 30
 _PUBLISHED = ((35e6, 0.020), (90e6, 0.015), (1.3e9, 0.005))
 """DiLoCo's cost by the model's parameters, for those islands, rounds of those steps, and

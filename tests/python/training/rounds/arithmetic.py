@@ -91,7 +91,7 @@ class Arithmetic:
             return exchange.residuals[fragment].e.clone() if exchange.residuals else 0.0
 
         def combine_and_note(staged):
-            """What an island has not kept of its Delta and its residual, it has sent."""
+            """Records the island's message: its Delta and old residual, less its new residual."""
             if not isinstance(exchange, AllReduce) or staged.weight <= 0:
                 return combine(staged)
             delta, before = vectors.pop(staged.index), residual(staged.fragment)
