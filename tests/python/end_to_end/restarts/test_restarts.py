@@ -90,6 +90,14 @@ def test_a_file_of_an_epoch_that_a_notice_cuts_short_is_guarded_or_named(named, 
     assert outcome(script, "sigterm", epoch=2, step=3) == expected
 
 
+def test_a_guard_after_the_save_does_not_count():
+    text = script_of("the last model in a file", named=False, loop="epochs").text
+    text = text.replace("FOLDER / 'last.pt')\n", "FOLDER / 'last.pt')\n        session.leaving\n")
+    assert "session.leaving" in text
+    left, _ = Job(Script(text=text), History(faults=(Fault(kind="sigterm", at=10),))).run().lives
+    assert any("unfinished epoch" in said for _, said in left.said)
+
+
 def test_a_method_that_always_has_an_exchange_in_flight_is_named():
     method = "atoll.DiLoCo(session, model, inner, sync_every=2, overlap='delayed'{keep})  # lost"
     assert outcome(script_of(method=method), epoch=2, step=5) == "warned"

@@ -57,7 +57,7 @@ class Flow:
         index: The variable that `enumerate` gives the batches, if it matters.
         exits: The lines that leave the outer loops.
         saves: The lines between epochs whose files depend on the epoch or on a carried variable.
-        unguarded: All lines between epochs that save, unless the code reads `Session.leaving`.
+        unguarded: The lines between epochs that save before any has read `Session.leaving`.
     """
 
     loops: list[ast.For | ast.While] = field(default_factory=list)
@@ -167,9 +167,12 @@ def flow_of(tree: ast.Module, frame: Frame, names: Names) -> Flow:
         if is_between(line)
         and (named & varying[0] or any(_overlaps(p, conditions) for p in varying[1]))
     ]
-    if not any(getattr(one, "attr", "") == "leaving" for one in _own_nodes(region)):
-        resumable = flow.calls.get(".save_state")  # Accelerate's also gets the job's position.
-        flow.unguarded = [at for at, _, _ in whole.saves if is_between(at) and at != resumable]
+    attributes = (one for one in _own_nodes(region) if isinstance(one, ast.Attribute))
+    guard = min((one.lineno for one in attributes if one.attr == "leaving"), default=last + 1)
+    resumable = flow.calls.get(".save_state")  # Accelerate's also gets the job's position.
+    flow.unguarded = [
+        at for at, _, _ in whole.saves if is_between(at) and at < guard and at != resumable
+    ]
     return flow
 
 
