@@ -31,6 +31,7 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 import variants
 from filling import Filling
@@ -39,6 +40,8 @@ from stages import Essential, Integration, deselect
 # Every run draws the same examples. They have no deadline, because the machine may be loaded.
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
+# Hypothesis would also draw the constants of the loaded modules, which depend on earlier tests.
+providers.is_local_module_file = lambda _: False
 
 _PASSED = "atoll/passed"
 # The assertions with which tests wait: for a time, for an event, or for a thread that was joined.

@@ -125,10 +125,10 @@ def decode(data: bytes) -> Manifest:
     """Parses and verifies a manifest. Raises ValueError with a short clause naming the problem."""
     try:
         value = json.loads(data)
-        if not isinstance(value, dict):
+        if not isinstance(value, dict) or "format" not in value:
             raise ValueError("not a manifest")
-        if value.get("format") != FORMAT:
-            raise ValueError(f"format {value.get('format')}, this release reads {FORMAT}")
+        if value["format"] != FORMAT:
+            raise ValueError(f"format {value['format']}, this release reads {FORMAT}")
         stored_digest = value.pop("digest", None)
         if stored_digest != digest(_canonical(value)):
             raise ValueError("the manifest's digest does not match")

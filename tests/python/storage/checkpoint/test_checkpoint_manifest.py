@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from atoll.storage.checkpoint.manifest import FileEntry, Manifest, decode, encode
@@ -55,6 +55,7 @@ def test_truncation_is_noticed(length):
 
 
 @given(st.binary(max_size=200))
+@example(b"{}")
 def test_garbage_is_refused(data):
     with pytest.raises(ValueError, match="manifest"):
         decode(data)
