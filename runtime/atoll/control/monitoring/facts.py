@@ -30,6 +30,8 @@ class IslandFacts:
     is_member: bool = True
     still_s: float | None = None
     """Time since its last sign of life; None if it has given none or waits for other islands."""
+    waited_s: float | None = None
+    """The same time if it waits for them."""
     pause_s: float = 0.0
     """The longest time between two of its steps so far."""
     compute_s: float = 0.0

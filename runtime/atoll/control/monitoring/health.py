@@ -393,6 +393,7 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
         reports = [peer.report for peer in peers if peer.report is not None]
         # One process may evaluate while the rest wait in torch. If one hangs, all soon stop.
         still = [peer.still_s for peer in peers if peer.still_s is not None and not peer.waiting]
+        waited = [peer.still_s for peer in peers if peer.still_s is not None and peer.waiting]
         compute_s, wait_s = max(
             (compute_and_wait_s(report) for report in reports), default=(0.0, 0.0)
         )
@@ -404,6 +405,7 @@ def _island_facts(status: JobStatus) -> Iterable[IslandFacts]:
             is_member=is_member,
             away_s=away_s,
             still_s=min(still, default=None) if away_s is None else None,
+            waited_s=min(waited, default=None),
             work=next((peer.work for peer in peers if peer.work), ""),
             pause_s=max((peer.pause_s for peer in peers), default=0.0),
             compute_s=compute_s if math.isfinite(compute_s) else 0.0,

@@ -67,6 +67,8 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
     hanging = hanging_members(facts)
     working = [island for island in members if island.work]
     all_hang = len(hanging) == len(members) > 1
+    waits = [island.waited_s for island in members if island.waited_s is not None]
+    is_exchange_new = min(waits, default=idle_s) < MIN_STALL_S
     if idle_s <= _overdue_s(facts):
         if all_hang:
             yield replace(_hang_finding(hanging[0], facts), island="", advice=f"atoll logs {JOB}")
@@ -76,13 +78,10 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
         yield _blocked_finding(facts, idle_s, hanging)
         if len(hanging) > 1 and not all_hang:
             yield from (_hang_finding(island, facts) for island in hanging)
-    elif working:
-        yield Finding(
-            kind="late",
-            level=Level.NOTE,
-            text=f"No round for {span(idle_s)}: {working[0].name} is {working[0].work}",
-            since_s=facts.moved_s,
-        )
+    elif working or (is_exchange_new and not late):
+        doing = f"{working[0].name} is {working[0].work}" if working else "an exchange has begun"
+        text = f"No round for {span(idle_s)}: {doing}"
+        yield Finding(kind="late", level=Level.NOTE, text=text, since_s=facts.moved_s)
     elif late:
         usual = f", where one takes {short_span(facts.round_s)}" if facts.round_s else ""
         train = "still trains" if len(late) == 1 else "still train"

@@ -207,6 +207,12 @@ def test_a_script_that_has_paused_like_this_before_does_not_hang():
     )
 
 
+@pytest.mark.parametrize(("waited_s", "stands_still"), [(1.0, False), (40.0, True)])
+def test_the_exchange_after_a_long_round_gets_its_own_time(waited_s, stands_still):
+    islands = replace(waiting(0), waited_s=69.0), replace(waiting(1), waited_s=waited_s)
+    assert verdict(replace(WELL, islands=islands, moved_s=NOW_S - 70)).stands_still == stands_still
+
+
 def test_one_slow_round_is_not_reported():
     facts = replace(WELL, **FAULTS["a slow island"][0])
     lasting, seen = judge.debounce(judge.run_rules(facts), {}, NOW_S)
