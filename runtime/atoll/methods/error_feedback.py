@@ -22,7 +22,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from atoll.model.flat import passes
+from atoll.model.flat import encoded, passes
 from atoll.system.accelerator.bus import chunks
 from atoll.system.accelerator.host_memory import pinned
 
@@ -92,9 +92,9 @@ class Feedback:
         """Runs a core kernel over each layer of the last message. It rounds as torch does."""
         assert self._pending is not None  # set by `message`
         (encoding, wire, delta), threads = self._pending, passes.free_threads()
-        for codec, encoded, part in encoding.layers():
+        for codec, on_wire, part in encoding.layers():
             e, h = (vector[part] if vector.numel() else None for vector in (self.e, self.h))
-            kernel(codec, delta[part], e, h, part.stop - part.start, wire[encoded], threads=threads)
+            kernel(codec, delta[part], e, h, part.stop - part.start, wire[on_wire], threads=threads)
 
 
 class Residual:
@@ -179,10 +179,10 @@ class MeanResidual(Residual):
     covers_mean = True
 
     def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
-        is_unchanged = delta == 0 if self.keeps_unchanged else None
+        is_changed = delta.bool() if self.keeps_unchanged else None
         delta += e
-        if is_unchanged is not None:
-            delta.masked_fill_(is_unchanged, 0)
+        if is_changed is not None:
+            encoded.keep(delta, is_changed)
 
     def left(
         self, delta: Tensor, e: Tensor, weight: float, mean: AcceleratorMean, span: slice

@@ -67,4 +67,12 @@ def divide(total: torch.Tensor, divisor: float) -> None:
 
         vectors.divide(total, divisor)
     else:
-        total.copy_(total.double() / divisor)
+        total.copy_(total.double().div_(divisor))
+
+
+def keep(values: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
+    """Sets `values` to 0 outside the mask. On a CPU, `masked_fill_` takes three times as long."""
+    import torch
+
+    values.view(torch.int32).mul_(mask)
+    return values

@@ -236,7 +236,9 @@ class AcceleratorMean:
         `read`, for an op in which this member had a weight. What waits of the chunk's
         `residual` is added, which uses that up.
         """
-        waiting = None if self.residual is None else residual.masked_fill_(own != 0, 0)
+        waiting = (
+            None if self.residual is None else encoded.keep(residual, own.bool().logical_not_())
+        )
         if self.is_own or not self.is_encoded:
             return own.zero_() if waiting is None else own.copy_(waiting)
         at, weight = chunk.start, self._weight
@@ -288,7 +290,7 @@ class AcceleratorMean:
                 waiting = None if self.residual is None else self.residual(chunk)
                 values = own(chunk) if self._weight > 0 else None
                 if waiting is not None and values is not None:
-                    waiting.masked_fill_(values != 0, 0)
+                    encoded.keep(waiting, values.bool().logical_not_())
                 mean = self._unrounded_mean(piece, chunk, values, waiting)
                 encoded.encode(self.codec, mean, bytes_, ternary=self._ternary)
                 del mean, values, waiting
@@ -350,9 +352,9 @@ class AcceleratorMean:
             # An eighth at a time keeps the temporaries small.
             parts = 1 if sums.is_cpu and len(sums) <= _SMALL else 8
             for total, owed in zip(sums.chunk(parts), waiting.chunk(parts), strict=True):
-                is_sent = total != 0
-                total += owed.where(is_sent, 0).mul_(self._weight)
-                owed.masked_fill_(is_sent, 0)
+                is_sent = total.bool()
+                total += encoded.keep(owed.clone(), is_sent).mul_(self._weight)
+                encoded.keep(owed, is_sent.logical_not_())
         _divide(sums, piece.total_weight)
         return sums
 
