@@ -53,6 +53,9 @@ class WeightCopies:
         self.masters.follow()
         self._undo_check.after_write()
 
+    def drop_work(self) -> None:
+        self._undo_check.drop_work()
+
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
         """Surrounds a block that gives the parameters other values and then restores them."""

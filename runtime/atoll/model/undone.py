@@ -67,6 +67,10 @@ class UndoCheck:
                 self._judge()
             self._samples = [self._latest, self._sample()]
 
+    def drop_work(self) -> None:
+        """The step after an outage repeats one that was dropped, and so rightly goes back."""
+        self._latest, self._samples = None, []
+
     def _sample(self) -> torch.Tensor:
         samples = [sample_of(parameter) for parameter in self._watched.values()]
         return torch.cat([sample.to(samples[0].device) for sample in samples]).float()

@@ -44,11 +44,18 @@ class WithStragglers(Blocking):
         rounds = self.rounds
         with self._lock:
             self._follow_votes()
+            if self._has_run_ended():  # Joiners take no part in this op, and wait for the objects.
+                rounds.finish_kept()
             rounds.stage(self._anchor)
             rounds.launch()
             rounds.absorb()
             self._anchor = self._lease = None
             rounds.begin_round(rounds.running + 1)
+
+    def _has_run_ended(self) -> bool:
+        """Returns whether the proxy has taken part in the loop's last round."""
+        last = self.rounds.session.progress.limits.rounds
+        return last is not None and self._anchor is not None and last <= self.rounds.round
 
     def _follow_votes(self) -> None:
         while self._proxy.is_voted_late(self.rounds.launched):
@@ -107,4 +114,5 @@ class WithStragglers(Blocking):
                 rounds.absorb(mid_step=True)
             except Expelled:  # The user's thread learns of it at its next step.
                 return None
-            return rounds.launched
+            last = rounds.session.progress.limits.rounds
+            return None if rounds.round == last else rounds.launched

@@ -178,18 +178,21 @@ class KeptSync:
 
     def finish(self, round_: int, members: Sequence[PeerId], idle: Collection[PeerId]) -> None:
         """Ends a loop, after its last op. An island that has entered since gets the objects now,
-        because the others may leave without beginning another round."""
+        because the others may leave without beginning another round. They stay served for one that
+        enters while the last round is stored."""
         own = self._session.peer_id
 
         def is_last(values: dict[str, Any]) -> bool:
             return _is_whole(values) and values["round"] >= round_
 
         if not self._missing:
-            has_new, later = self._meet(members, ()), frozenset(self._others()).difference(members)
-            is_wanted = has_new or later or self._session.has_joiners
-            if is_wanted and self._captured and self._captured[-1].left_out:
-                self._serve(self._round, has_new=True, is_owed=False)
-                self._owed |= later
+            self._meet(members, ())
+            if self._captured and self._captured[-1].left_out:
+                # A loop may end within a round, whose own snapshot must stay as it began.
+                kept = self.resting.for_round(round_, has_new=True, is_owed=False)
+                self._attachments.put(self._place, kept.values() | {_IS_WHOLE: True}, kept.data)
+                self._place_of_large = self._place
+                self._owed |= frozenset(self._others()).difference(members)
             self._wait_until(self._have_joiners_loaded)
         elif round_ > 0 and (own in members or (self.lacks_large and self._is_served(is_last))):
             self._has_sat_out = True

@@ -169,3 +169,4 @@ class ScriptSide:
 
     def drop_work(self) -> None:
         self.loop.following.drop_work()
+        self.copies.drop_work()

@@ -97,7 +97,7 @@ class KeepWork(Merge):
             self._pending[fragment] = _Anchor(state.current[fragment], state.lend(fragment))
 
     def apply(self, shared: RoundState, staged: Staged, exchanged: Exchanged) -> None:
-        self.catch_up(shared)
+        """The engine calls `catch_up` next, which writes the fragment."""
 
     def catch_up(self, shared: RoundState) -> None:
         while self._pending:
