@@ -25,8 +25,9 @@ _EVENTS = {
     for name in ("LinkUp", "LinkDown", "Fenced", "Installed", "Begun", "OpEnded")
 }
 _NO_OUTCOME = {"message": "", "plan": "", "notes": [], "memos": [], "weights": []} | dict.fromkeys(
-    ("epoch", "sequence", "op_number", "elapsed_ns", "members", "total_weight", "non_finite"), 0
+    ("epoch", "sequence", "op_number", "elapsed_ns", "members", "total_weight"), 0
 )
+_NO_OUTCOME |= {"non_finite": 0, "saturated": 0}
 
 
 class PieceQueue:

@@ -18,19 +18,22 @@ _RETRY_S = 0.1
 
 
 class Network:
-    """`delay_s` has each island's one-way delay to the middle of the network."""
+    """`delay_s` has each island's one-way delay to the middle of the network, and `bytes_per_s`
+    the bandwidth at which some islands receive. The pairs in `apart` have no path."""
 
     def __init__(self, scheduler, delay_s: float) -> None:
         self.scheduler, self.engines, self.runs = scheduler, {}, {}
         self.delay_s, self._usual_delay_s = {}, delay_s
         self.cut_off: set[str] = set()
-        self._cuts = Counter()
+        self.bytes_per_s, self.apart = {}, set()
+        self._cuts, self._busy_until_s = Counter(), Counter()
 
     def delay_of(self, *islands: str) -> float:
         return sum(self.delay_s.get(island, self._usual_delay_s) for island in islands)
 
     def has_path(self, one, other) -> bool:
-        return not (one.is_closed or other.is_closed or {one.island, other.island} & self.cut_off)
+        pair = frozenset((one.island, other.island))
+        return not (one.is_closed or other.is_closed or pair & self.cut_off or pair in self.apart)
 
     def send(self, sender, receiver, arrive, nbytes: int = 0) -> None:
         """Calls `arrive` after the path's delay, unless the link goes down first."""
@@ -38,6 +41,10 @@ class Network:
         if receiver.peer in sender.links:
             sender.links[receiver.peer].sent_bytes += nbytes
             delay_s = self.delay_of(sender.island, receiver.island)
+            if rate := self.bytes_per_s.get(island := receiver.island):
+                now_s = self.scheduler.now_s
+                self._busy_until_s[island] = max(self._busy_until_s[island], now_s) + nbytes / rate
+                delay_s += self._busy_until_s[island] - now_s
             self.scheduler.after(delay_s, partial(attempt, nbytes))
 
     def _attempt(self, sender, receiver, link, arrive, nbytes: int) -> None:

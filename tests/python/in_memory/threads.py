@@ -211,6 +211,9 @@ class Scheduler:
         self._tasks.append(task)
         self.wake(task, task.turn, task.lag_s)
 
+    def threads_of(self, process: Process) -> list[str]:
+        return [x.thread.name for x in self._tasks if x.process is process and not x.has_ended]
+
     def wake(self, task: Task, turn: int, delay_s: float) -> None:
         if task.turn == turn and not self._is_over:
             self.after(delay_s, partial(self._resume, task, turn))

@@ -96,7 +96,13 @@ class Arithmetic:
                 return combine(staged)
             delta, before = vectors.pop(staged.index), residual(staged.fragment)
             exchanged = combine(staged)
-            sent = delta + before - residual(staged.fragment)
+            if shared.name == "Auto":  # A Delta that cancels the residual exactly counts as none.
+                delta = delta.masked_fill(delta + before == 0, 0)
+            sent = delta + before - (left := residual(staged.fragment))
+            if shared.name == "Auto" and exchange.residuals:
+                named = parts[staged.fragment].named(left)
+                rounded = [name for name in named if "scale" in name and named[name].any()]
+                self._require(not rounded, "work arrives", f"small tensors are rounded: {rounded}")
             self._messages[rounds.session.peer_id, staged.index] = sent, delta == 0
             self._waiting = [check for check in self._waiting if not check()]
             return exchanged

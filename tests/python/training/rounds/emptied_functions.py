@@ -4,9 +4,10 @@ The main path has the functions of `FILES` that a history of the rounds calls wi
 default method, except those that are empty already. An emptied function returns None at once.
 `undo_fixes.py FOLDER --empty` is the command.
 
-Each history runs in a fork of one process that has imported everything. A function gets only the
-histories in which its calls can matter, cheap and unlike ones first, until one fails. FOLDER
-keeps the calls and the results, so a run that was interrupted goes on; empty it after a change.
+Each history runs in a fork of one process that has imported everything. A function first gets the
+history that suits it best, which most fail. The others are emptied together, and a history that
+fails is repeated with halves of them, so a function counts only if it fails one alone. FOLDER keeps
+the calls and the results, so a run that was interrupted goes on; empty it after a change.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from types import FunctionType
 import restart_seeds
 import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 from combinations import METHODS
-from job_histories import MISHAPS, WITH_MISHAPS, drawn, run
+from job_histories import WITH_MISHAPS, drawn, run
+from mishaps import MISHAPS
 
 import atoll
 from atoll.control.simulator.run import simulate
@@ -54,18 +56,18 @@ FILES = """
 """The files of a round, a join and an outage in the architecture's tables, and those that keep the
 script's objects and the stored rounds."""
 
-SEEDS = [seed for seed in range(116) if seed < 16 or METHODS[seed % len(METHODS)] == "Auto"]
-SEEDS += range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS), len(METHODS))
+_WITH_MISHAPS = range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS))
+OF_AUTO = [*_WITH_MISHAPS[:: len(METHODS)], *range(0, 116, len(METHODS))]
+"""These seeds are traced. The methods take turns, and `Auto` is the first."""
+_OF_OTHERS = [seed for seed in (*range(16), *_WITH_MISHAPS[7:104:8]) if seed not in OF_AUTO]
 HISTORIES = {
-    **{f"rounds {seed}": partial(run, drawn(seed)) for seed in SEEDS},
-    **{
-        f"membership {at}": lambda at=at: [*map(simulate, range(at, at + 25))]
-        for at in range(0, 150, 25)
-    },
+    **{f"rounds {seed}": partial(run, drawn(seed)) for seed in (*OF_AUTO, *_OF_OTHERS)},
     **{f"restarts {seed}": partial(restart_seeds.run, seed) for seed in range(0, 64, 4)},
+    **{
+        f"membership {at}": lambda at=at: [*map(simulate, range(at, at + 10))]
+        for at in range(0, 100, 10)
+    },
 }
-_MOST_TRIED_S = {"rounds": 10, "restarts": 2, "membership": 1}
-"""A simulation gets no further history for a function when those before have taken so long."""
 
 
 def in_fork(work, most_s: int = 120):
@@ -144,8 +146,9 @@ def empty(function: FunctionType) -> None:
     function.__code__ = body.__code__.replace(co_freevars=function.__code__.co_freevars)
 
 
-def failure_without(function: FunctionType, history: str) -> str:
-    empty(function)
+def failure_without(functions: list[FunctionType], history: str) -> str:
+    for function in functions:
+        empty(function)
     try:
         HISTORIES[history]()
     except Exception as error:  # noqa: BLE001 - the fork's top
@@ -159,41 +162,58 @@ def remembered(path: Path, work):
     return json.loads(path.read_text())
 
 
-def in_order(name: str, kind: str, seen: dict[str, dict]) -> list[str]:
-    """Returns the histories with such calls of a function. The first has the most for its cost, and
-    each further one calls the most functions for its cost that those before have not."""
-    left = {one: {n for n, count in seen[one]["calls"].items() if count} for one in seen}
-    left = {one: called for one, called in left.items() if seen[one][kind].get(name)}
-    order, covered = [], set()
+class Trial:
+    """Finds the functions that histories need. `seen` has the calls of those that were traced."""
 
-    def promise(one: str) -> tuple[float, float]:
-        new = len(left[one] - covered) if order else bool(seen[one]["results"][name])
-        return new / (seen[one]["seconds"] if order else 1), seen[one][kind][name] / seen[one][
-            "seconds"
-        ]
+    def __init__(self, folder: Path, functions: dict[str, FunctionType], seen: dict) -> None:
+        self._folder, self._functions, self._seen = folder, functions, seen
 
-    while left:
-        order.append(max(left, key=promise))
-        covered |= left.pop(order[-1])
-    return order
+    def run(self, names: list[str]) -> dict[str, str]:
+        """Returns the failure of each function, or "" if there is none."""
+        found = {name: self._alone(name) for name in names}
+        for history in HISTORIES:
+            left = [name for name in names if not found[name] and self._may_matter(name, history)]
+            if left:
+                work = partial(self._together, left, history)
+                found |= remembered(self._folder / f"{history}.result", work)
+        return found
+
+    def _may_matter(self, name: str, history: str) -> bool:
+        if history in self._seen:
+            return self._seen[history]["calls"][name] > 0
+        return name.startswith("control/") or not history.startswith("membership")
+
+    def _alone(self, name: str) -> str:
+        def promise(history: str) -> tuple[bool, bool, float]:
+            seen = self._seen[history]
+            return bool(seen["calls"][name]), bool(seen["results"][name]), -seen["seconds"]
+
+        work = partial(self._failure, [name], max(self._seen, key=promise))
+        return remembered(self._folder / f"{name.replace('/', '.')}.result", work)
+
+    def _together(self, names: list[str], history: str) -> dict[str, str]:
+        found = self._halving(names, history)
+        if found and history not in self._seen:
+            assert not self._failure([], history), f"{history} fails by itself"
+        return found
+
+    def _halving(self, names: list[str], history: str, *, fails: bool = False) -> dict[str, str]:
+        if len(names) == 1:
+            return {names[0]: text} if (text := self._failure(names, history)) else {}
+        if not (fails or self._failure(names, history)):
+            return {}
+        found = self._halving(names[: len(names) // 2], history)
+        return found | self._halving(names[len(names) // 2 :], history, fails=not found)
+
+    def _failure(self, names: list[str], history: str) -> str:
+        seconds = self._seen[history]["seconds"] if history in self._seen else 10
+        work = partial(failure_without, [self._functions[name] for name in names], history)
+        failure = in_fork(work, int(1 + seconds if names[1:] else 3 + 2 * seconds))
+        return "" if failure == "" else f"{history}: {failure or 'its process does not end'}"
 
 
-def first_failure(name: str, function: FunctionType, seen: dict[str, dict]) -> str:
-    is_procedure = function.__annotations__.get("return") == "None"
-    kind = "calls" if is_procedure or inspect.isgeneratorfunction(function) else "results"
-    for simulation, most_s in _MOST_TRIED_S.items():
-        tried_s, own = 0.0, {one: seen[one] for one in seen if one.startswith(simulation)}
-        for history in in_order(name, kind, own):
-            if tried_s < most_s:
-                tried_s += (seconds := seen[history]["seconds"])
-                failure = in_fork(partial(failure_without, function, history), int(3 + 3 * seconds))
-                if failure != "":
-                    return f"{history}: {failure or 'its process does not end'}"
-    return ""
-
-
-def main(folder: Path, seed: int, count: int, only: str = "") -> int:
-    """Tries `count` functions whose names contain `only`. Fails unless 95 % are noticed."""
+def traced(folder: Path) -> tuple[dict[str, FunctionType], dict[str, dict]]:
+    """Returns the functions of the files, and their calls in the histories of `Auto`."""
     logging.getLogger("atoll").addHandler(logging.NullHandler())
     for warming in ("rounds 0", "rounds 1", "restarts 0"):  # They import what is loaded late.
         with contextlib.suppress(AssertionError):  # It is reported below.
@@ -205,17 +225,20 @@ def main(folder: Path, seed: int, count: int, only: str = "") -> int:
         one: remembered(
             folder / f"{one}.calls", partial(in_fork, partial(calls_in, one, functions))
         )
-        for one in HISTORIES
+        for one in (f"rounds {seed}" for seed in OF_AUTO)
     }
     assert all(seen.values()), f"these fail: {[one for one in seen if not seen[one]]}"
-    of_auto = [seen[f"rounds {one}"]["calls"] for one in SEEDS if drawn(one).method == "Auto"]
-    path = sorted(name for name in functions if any(one.get(name) for one in of_auto))
+    return functions, seen
+
+
+def main(folder: Path, seed: int, count: int, only: str = "") -> int:
+    """Tries `count` functions whose names contain `only`. Fails unless 95 % are noticed."""
+    functions, seen = traced(folder)
+    path = sorted(name for name in functions if any(x["calls"][name] for x in seen.values()))
     print(f"the main path has {len(path)} of the {len(functions)} functions in its files")
     names = [name for name in random.Random(seed).sample(path, len(path)) if only in name][:count]
     noticed, procedures = 0, Counter()
-    for name in names:
-        work = partial(first_failure, name, functions[name], seen)
-        text = remembered(folder / f"{name.replace('/', '.')}.result", work)
+    for name, text in Trial(folder, functions, seen).run(names).items():
         noticed += bool(text)
         procedures[bool(text)] += functions[name].__annotations__.get("return") == "None"
         print(f"| {name} | {text or 'NO HISTORY FAILS'} |", flush=True)

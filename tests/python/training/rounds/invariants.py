@@ -6,13 +6,15 @@ each sample once  the journals pass the audit after each round
 nothing undone    a job goes on from the newest round that a process or a checkpoint has
 as a joiner       an island that has come back equals one that has joined at the same op
 kept objects      each step uses the job's, with all of its rounds and no step that it has dropped
-no false alarm    an island warns only of what its history can cause, and in whole sentences
 stored            checkpoints are written one at a time, and the job reports them and its resumes
+
+`alarms` judges the warnings and errors, and `conduct` how each island behaves.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import re
 import threading
 from collections import Counter, defaultdict, deque
@@ -21,27 +23,20 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from alarms import Alarms
 from arithmetic import Arithmetic
 from conduct import Conduct
+from history_script import DECAY
 
 from atoll.compat.legacy.unshared_state import UnsharedState
+from atoll.control.membership.messages import Departure
 from atoll.control.membership.state import State
+from atoll.control.membership.view_change import CAUSES
 from atoll.data import journal
 from atoll.storage.checkpoint import catalog
 from atoll.storage.checkpoint.checkpointer import Checkpointer
 from atoll.training.rounds.serving.server import StateServer
 from in_memory.threads import current_task
-
-_ALARMS = re.compile("corrupt|changed in memory|cannot replay|not finite|left out|no healthy")
-_MAY_BE_SAID = re.compile(
-    "no coordinator answers|waiting for the coordinator|comes back by itself"
-    "|samples of pass|stored without this island's optimizer|^keep: |goes on with other bits"
-    "|this island was late for|likely to diverge|That checkpoint is pinned|was set during the run"
-    "|no other island has supplied"
-    # The script's steps lie on one line with the exchanges, so one can undo another.
-    "|back to its value before the exchange"
-)
-"""The warnings that kills, outages and the drawn options can cause."""
 
 _REPORT_S = 0.1
 """A lone island commits without the coordinator, which cannot wait for a round that it has not
@@ -81,15 +76,14 @@ field that is added to a part must therefore be reset in its `drop_work`, or be 
 class Invariants(logging.Handler):
     """Watches the islands of one job, and their log. `seen` counts the comparisons."""
 
-    def __init__(self, host, folder: Path, say) -> None:
+    def __init__(self, host, history, folder: Path, say) -> None:
         """The job's checkpoints are in the folders `checkpoints*` of `folder`."""
         super().__init__()
-        self._host, self._folder, self._say = host, folder, say
+        self._host, self._history, self._folder, self._say = host, history, folder, say
         self.methods, self.seen = {}, Counter()
         self._arithmetic = Arithmetic(self._require)
         self.round, self.rolled_back_to = 0, None
-        self.expected, self.heard, self.events = [], [], []
-        """Patterns of the alarms that a fault must cause, those alarms, and the job's events."""
+        self.alarms, self.events, self.tags = Alarms(history, self._require), [], {}
         self.conduct, self._writing, self._said = {}, set(), []
         self._kept, self._rounds, self._states, self._entries = {}, {}, {}, {}
         self._journals, self._beginnings = (
@@ -97,12 +91,11 @@ class Invariants(logging.Handler):
             [],
         )  # (view, round) that the job has begun from
         self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
-        self._has_last_op = False
+        self._own_lr = {}
+        self._lacks_peaks = {0}
         self._origins = set()  # of the kept objects that the job has begun with
         self._gave_up = {}  # the round for which an island has found none to copy
         self._warned_of = set()  # the rounds that begin with fresh or earlier objects
-        self._ended_without = set()  # the origins that have warned at the end of their loop
-        self._too_late = set()  # the origins that have entered after a member's last op
         self._left_behind = set()  # the origins of members that have seen another one finish
         self._first_round = {}  # in which an island that has entered will train, if that is known
         self._trained = defaultdict(set)  # the islands of each round
@@ -119,7 +112,7 @@ class Invariants(logging.Handler):
             seed(server, *arguments)
 
         def publish_and_note(state, kind: str, text: str, publish=State.publish, **named) -> None:
-            self.events.append((kind, text))
+            self.events.append((kind, named.get("departure")))
             self._require(not re.search(r"\bNone\b", text), "no false alarm", text)
             publish(state, kind, text, **named)
 
@@ -152,16 +145,9 @@ class Invariants(logging.Handler):
         island, text = task.process.name, record.getMessage()
         self._say(island, record.levelname, text)
         self._said.append(text)
-        if any(re.search(one, text) for one in self.expected):
-            self.heard.append(text)
-            return
-        is_due = record.levelno < logging.WARNING or _MAY_BE_SAID.search(text)
-        is_alarm = _ALARMS.search(text) or record.exc_info or re.search(r"\bNone\b", text)
-        self._require(is_due and not is_alarm, "no false alarm", text)
         if text.startswith("keep:") and re.search("fresh|earlier checkpoint", text):
             self._check_fresh(island, text)
-        if text.startswith("keep: the loop has ended before"):
-            self._ended_without.add(self._kept[island][1].made_as)
+        self.alarms.judge(island, record)
 
     # --- what the job tells -----------------------------------------------------------------------
 
@@ -185,13 +171,19 @@ class Invariants(logging.Handler):
         if island not in cut_off and self._host.machine is not None:
             self._host.scheduler.after(_REPORT_S, note_reported)
 
-    def watch_objects(self, island: str, schedule, average) -> None:
-        self._kept[island] = schedule, average
+    def watch_objects(self, island: str, schedule, average, tag, own_lr: float) -> None:
+        self._own_lr[island] = own_lr
+        self._kept[island], self.tags[island] = (schedule, average), tag
 
     def watch_method(self, outer, first_model, *, step_s: float, on_entered) -> None:
         rounds, island = outer.rounds, outer.rounds.session.island
         self._arithmetic.watch(rounds, first_model)
-        self.methods[island], self.conduct[island] = outer, Conduct(outer, step_s, self._require)
+        self.methods[island], self.conduct[island] = (
+            outer,
+            Conduct(outer, self._history, step_s, self._require),
+        )
+        is_pairwise = self._history.method == "NoLoCo" and "codec" not in self._history.options
+        self._require(is_pairwise or rounds.has_ledger, "each sample once", "there is no ledger")
         absorb, on_joined = rounds.absorb, rounds.schedule.on_joined
 
         def absorb_and_check(**options):
@@ -204,11 +196,6 @@ class Invariants(logging.Handler):
             self._check_entry(rounds, has_come_back=True)
             on_entered()
 
-        def finish_and_note(finish=rounds.finish_kept) -> None:
-            self._has_last_op = True
-            finish()
-
-        rounds.finish_kept = finish_and_note
         rounds.absorb, rounds.schedule.on_joined = absorb_and_check, come_back_and_check
         self._check_entry(rounds, has_come_back=False)
         on_entered()
@@ -219,16 +206,17 @@ class Invariants(logging.Handler):
 
     def finished(self, island: str) -> None:
         """Called when an island's loop has ended, and its script would save the kept objects."""
-        # An island that enters when the others' loops have ended can only be warned. So can one
-        # that a late member's proxy (`straggler_s`) awaits in a further op, and so cannot serve.
-        has_proxy = hasattr(self.methods[island].rounds.schedule, "_proxy")
-        average = self._kept[island][1]
-        if not (
-            (has_proxy or average.made_as in self._too_late)
-            and average.made_as in self._ended_without
-        ):
-            self._check_origin(island)
+        self._check_origin(island)
         self._left_behind |= {self._kept[name][1].made_as for name in self.methods}
+        self.conduct[island].after_loop()
+
+    def at_end(self) -> None:
+        is_brief, kinds = self._history.rounds < 5, {kind for kind, _ in self.events}
+        assert len({*self.stored()}) > 1 or is_brief, "stored: only the end"
+        assert "checkpoint" in kinds, "stored: the job has reported no checkpoint"
+        assert ("view", Departure.FINISHED) in self.events, "no false alarm: no view is the end"
+        causes = self._host.machine.status(0).view_changes.keys()
+        assert causes <= {*CAUSES}, f"true reports: the views are counted as {causes}"
 
     def is_in(self, island: str) -> bool:
         if island not in self.methods or island in self._host.network.cut_off:
@@ -241,6 +229,8 @@ class Invariants(logging.Handler):
 
     def _check_state(self, rounds, epoch: int) -> None:
         shared = rounds.shared
+        if not all(shared.peaks):
+            self._lacks_peaks.add(shared.round)
         if not rounds.has_ledger:
             return
         held = {"round": shared.round, "ledger": shared.ledger, "progress": shared.progress_state}
@@ -279,9 +269,18 @@ class Invariants(logging.Handler):
         self._first_steps.clear()
         self._trained.clear()
         self._has_resumed |= shared.beginning is not None
+        self.alarms.has_resumed, self.alarms.beginnings = (
+            self._has_resumed,
+            len(self._beginnings) + 1,
+        )
         if shared.beginning is not None and shared.beginning.round == shared.round:
             text = f"restored round {shared.round}"
             self._require(any(text in one for one in self._said), "stored", f"nobody has {text}")
+            self._require(
+                all(shared.peaks) or shared.round in self._lacks_peaks,
+                "stored",
+                "the outlier guard has forgotten the norms",
+            )
         self._beginnings.append((shared.session.view.epoch, shared.round))
         if to is not None:
             self._require(shared.round == to, "nothing undone", f"round {shared.round}, not {to}")
@@ -298,8 +297,6 @@ class Invariants(logging.Handler):
 
     def _check_entry(self, rounds, *, has_come_back: bool) -> None:
         session = rounds.session
-        if self._has_last_op:
-            self._too_late.add(self._kept[session.island][1].made_as)
         if not rounds.has_share:
             is_said = any(one.startswith("shared state: ") for one in self._said)
             self._require(is_said, "true reports", f"{session.island} has reported no fetch")
@@ -341,11 +338,17 @@ class Invariants(logging.Handler):
             self._origins.add(average.origin)
         text = f"{island} has a fresh average, without a warning"
         self._require(average.origin in self._origins, "kept objects", text)
+        text = f"{island} has a small object that no member has had"
+        self._require(self.tags[island].origin in self._origins, "kept objects", text)
 
     def before_step(self, island: str) -> None:
         rounds, (schedule, average) = self.methods[island].rounds, self._kept[island]
         self._check_origin(island)
         self.conduct[island].before_step()
+        group = rounds.script.inner.param_groups[0]
+        is_due = math.isclose(group["lr"], group["initial_lr"] * DECAY**schedule.last_epoch)
+        is_due |= group["lr"] == self._own_lr[island]
+        self._require(is_due, "kept objects", f"{island}'s learning rate is not its schedule's")
         is_first = self._first_round.pop(island, -1) in (None, rounds.running)
         self._trained[rounds.running].add(island)
         may_be_late = rounds.schedule.counts_partial_rounds or hasattr(rounds.schedule, "_proxy")

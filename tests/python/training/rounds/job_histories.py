@@ -3,7 +3,7 @@
     python tests/python/training/rounds/job_histories.py 7         # replays a seed, with a trace
     python tests/python/training/rounds/job_histories.py 0 1000    # tries many
 
-`invariants` checks the job after every op.
+The islands run `history_script`, and `invariants` checks the job after every op.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import gc
 import itertools
 import logging
-import math
 import os
 import random
 import re
@@ -27,29 +26,24 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path[:0] = [str(Path(__file__).parents[2]), str(Path(__file__).parents[2] / "methods")]
 
-import torch
 from combinations import METHODS, draw
+from history_script import STEP_S, train
 from invariants import Invariants
+from mishaps import MISHAPS, Mishaps
 
-import atoll
 from atoll import errors
-from atoll.control.membership.events import DrainRequested
 from atoll.control.membership.steering import Order
 from atoll.storage.checkpoint import rollbacks
-from atoll.storage.checkpoint.local import LocalDraft
-from atoll.training.job.operator_commands import PAUSED
 from atoll.training.rounds.serving import past_steps
 from atoll.training.rounds.state.shared import RoundState
 from in_memory.host import Host
 
-STEP_S, WIDTH, SAMPLES = 0.1, 24, 600
 FAULTS = {"kill": 2, "join": 3, "outage": 4, "blackout": 2, "rollback": 1}
 FAULTS |= {"power_cut": 1, "lost_coordinator": 1, "reboot": 2}
 """Their weights. An outage cuts off one island, and a blackout expels all of them. A power cut hits
 one island's machine, and a reboot all machines, which return in any order."""
-MISHAPS = ("nan", "spike", "strangers", "orders", "drain", "slow_disk")
-"""From seed `WITH_MISHAPS` on, a history begins with one of these."""
 WITH_MISHAPS = 1200
+"""From this seed on, a history begins with one of `MISHAPS`."""
 _DAY_S = 86400.0
 
 _TIMEOUTS = {"silence_s": 0.5, "heartbeat_s": 0.1, "dial_timeout_s": 1.0}
@@ -62,17 +56,12 @@ _COORDINATOR = {
     "fence_timeout_s": 0.8,
     "form_settle_s": 0.05,
     "form_patience_s": 0.5,
+    "join_timeout_s": 6.0,
 }
 """The real timeouts in about the same proportions, so that an outage lasts a few rounds."""
+_NOTICED_S = 0.8
+"""The members have gone on without a silent one by then, before its heartbeat is overdue."""
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
-_MISTAKES = {
-    "shape": r"MismatchError.*scale",
-    "length": r"MismatchError.*sync_every",
-    "eps": r"MismatchError.*eps",
-    "option": r"MisuseError.*sync_every",
-    "job": r"CannotJoin.*other",
-}
-"""What an island must be told whose script differs in this."""
 _MOST_RESTARTS = 8
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
@@ -112,6 +101,13 @@ class History:
     """Whether each start of an island has a clock that is up to a day off."""
     resets: bool = False
     """Whether a link that goes down resets the connection to the coordinator, as in a crash."""
+    width: int = 24
+    """The model has two square matrices of this size."""
+    calls_optimizer: bool = False
+    """Whether a step goes through the inner optimizer, which takes longer to simulate."""
+    steps: int = 0
+    """The run's planned length. With one, the script breaks out of its loop after `rounds`."""
+    settings: dict = field(default_factory=dict)
     seed: int = 0
 
 
@@ -154,58 +150,33 @@ def drawn(seed: int) -> History:
         last = Fault(kind=rng.choice(["reset", "last_join"]), round=5, lasts_s=4.0)
         history = replace(history, faults=(*faults, replace(last, delay_s=rng.uniform(0, 0.4))))
     if seed >= WITH_MISHAPS:
-        kind = MISHAPS[seed // len(METHODS) % len(MISHAPS)]
+        kind = [*MISHAPS][(seed - WITH_MISHAPS) // len(METHODS) % len(MISHAPS)]
         first = Fault(kind=kind, round=3, delay_s=rng.uniform(0, 0.2))
         # After a drain, a job that loses its last island waits for an operator.
         then = replace(faults[0], island="b", kind="join" if kind == "drain" else faults[0].kind)
-        history = replace(history, faults=(first, then), founders=2, rounds=12)
+        usual = {"faults": (first, then), "founders": 2, "rounds": 12, "calls_optimizer": True}
+        history = replace(history, **usual | MISHAPS[kind](history, first))
     return history
 
 
-class Model(torch.nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        generator = torch.Generator().manual_seed(11)
-        self.scale = torch.nn.Parameter(torch.ones(WIDTH))
-        self.blocks = torch.nn.ModuleList(torch.nn.Module() for _ in range(2))
-        for block in self.blocks:
-            block.weight = torch.nn.Parameter(torch.randn(WIDTH, WIDTH, generator=generator))
-
-
-class Average(torch.nn.Module):
-    """A kept object that counts as large, like a model's moving average. It knows its steps, the
-    rounds that they reach into, and the process that has made it: its `origin`."""
-
-    def __init__(self, made_as: int) -> None:
-        super().__init__()
-        self.made_as = made_as
-        self.register_buffer("steps", torch.zeros(512))
-        self.register_buffer("marks", torch.tensor([made_as, 0]))
-
-    origin = property(lambda self: int(self.marks[0]))
-    rounds = property(lambda self: int(self.marks[1]))
-
-    def update(self, round_: int) -> None:
-        self.steps += 1
-        self.marks[1] = round_ + 1
-
-
-class Job:
+class Job(Mishaps):
     """Runs a history. It restarts islands as a launcher does."""
 
     def __init__(self, history: History, folder: Path, say=lambda *words: None) -> None:
         self.history, self._folder, self._say = history, folder, say
         self.host = Host(
             seed=history.seed,
-            limit_s=120.0,
+            limit_s=60.0,
             delay_s=history.delay_s,
             lag_s=history.lag_s,
             min_islands=history.founders,
             **_COORDINATOR,
         )
-        self.checks = Invariants(self.host, folder, self.say)
-        self.processes, self.starts, self._numbers = {}, Counter(), itertools.count()
-        self._held_until_s, self._twins, self._spoils, self._drained = 0.0, set(), {}, set()
+        self.checks = Invariants(self.host, history, folder, self.say)
+        self.processes, self.starts, self._numbers = {}, Counter(), itertools.count(1)
+        self.habits, self.spoils, self.loss = {}, {}, 1.0
+        self._held_until_s, self._twins, self._gone, self._stalls = 0.0, set(), set(), {}
+        self._errors_due = {}  # the pattern of the error that must end an island
         self._faults, self._random = [*history.faults], random.Random(history.seed)
 
     def say(self, *words: object) -> None:
@@ -216,9 +187,13 @@ class Job:
             warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
             patch = self.host.scheduler.patch
             patch.setattr("atoll.training.job.extra_state.kept.LARGE_BYTES", 1024)
+            # As with the defaults, the coordinator misses an island before its links do.
+            patch.setattr("atoll.control.membership.outage._ABSENT_HEARTBEATS", 1.8)
             patch.setattr(past_steps, "MAX_STEPS", self.history.places)
-            _slow_down(patch, past_steps, "packed_rows", self.history.packing_s)
-            _slow_down(patch, RoundState, "publish", self.history.publishing_s)
+            patch.setattr("atoll.training.rounds.device_mean.chunks", _small_chunks)
+            patch.setattr("atoll.session.metrics.IslandMetrics.serve", lambda *_: 0)
+            self._slow_down(past_steps, "packed_rows", self.history.packing_s)
+            self._slow_down(RoundState, "publish", self.history.publishing_s)
             for _ in range(self.history.founders):
                 self._start(self._new_name())
             for fault in self.history.faults:
@@ -227,6 +202,7 @@ class Job:
                 assert self.processes, f"the job has ended before {fault}"
                 time.sleep(fault.delay_s)
                 self.say(fault)
+                self.checks.alarms.faults.append(fault)
                 getattr(self, f"_{fault.kind}")(fault)
                 self._faults.pop(0)
             while self.processes:
@@ -234,12 +210,8 @@ class Job:
             assert self.checks.round >= self.history.rounds, "all islands have ended too early"
             stored = max(self.checks.stored(), default=0)
             assert stored >= self.history.rounds, f"nothing undone: only round {stored} is stored"
-            self._check_end()
-
-    def _check_end(self) -> None:
-        kinds = Counter(kind for kind, _ in self.checks.events)
-        assert len({*self.checks.stored()}) > 1 or self.history.rounds < 5, "stored: only the end"
-        assert kinds["checkpoint"], "stored: the job has reported no checkpoint"
+            assert not self._errors_due, f"refused: not {self._errors_due}"
+            self.checks.at_end()
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -263,10 +235,16 @@ class Job:
 
     def _outage(self, fault: Fault) -> None:
         """A new island joins as this one comes back. The others wait, so both get the same op."""
+        company = [name for name in self.processes if self.checks.is_in(name)]
+        was_in, company = fault.island in company, {*company} - {fault.island}
         self.host.cut_off(fault.island, fault.lasts_s, resets=self.history.resets)
-        time.sleep(fault.lasts_s)
+        time.sleep(min(fault.lasts_s, _NOTICED_S))
         if fault.lasts_s < _TIMEOUTS["silence_s"]:
             return
+        is_out = fault.island not in {one.island for one in self.host.machine.view.members}
+        is_missed = company and all(map(self.checks.is_in, company)) and was_in
+        assert is_out or not is_missed, f"right blame: the others still wait for {fault.island}"
+        time.sleep(fault.lasts_s - _NOTICED_S)
         twin = self._new_name()
         self._held_until_s, self._twins = time.monotonic() + 2.0, {fault.island, twin}
         self._start(twin)
@@ -323,83 +301,13 @@ class Job:
             self.host.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
             time.sleep(1.0)  # Rollbacks are numbered by the second.
 
-    # --- mishaps, in which all machines stay up ---------------------------------------------------
-
-    def _nan(self, fault: Fault, factor: float = math.nan, alarm: str = "its update is left out"):
-        """One step spoils an island's weights. The job leaves its work out, and resets it."""
-        self.checks.expected += [alarm]
-        self._spoils[fault.island] = factor
-        self._wait_until(lambda: self.checks.heard, "no island has said so")
-
-    def _spike(self, fault: Fault) -> None:
-        self._nan(fault, -1000.0, "this island is left out")
-
-    def _strangers(self, fault: Fault) -> None:
-        """Islands with a mistake in their script are refused, and the job goes on."""
-        for mistake, text in _MISTAKES.items():
-            refusals, name = [], mistake.replace("_", "-")
-            script = partial(self._try_to_join, name, mistake, refusals)
-            process = self.host.start(name, script)
-            self._wait_until(refusals.copy, f"{name} is neither in nor out")
-            self.host.kill(process)
-            assert re.search(text, refusals[0]), f"refused: {name} gets {refusals[0]}"
-
-    def _orders(self, fault: Fault) -> None:
-        """An operator changes the rounds' length, and pauses the job."""
-        if not all(one.rounds.has_ledger for one in self.checks.methods.values()):
-            return
-        methods, order = self.checks.methods, partial(Order, author="ann", unix_s=time.time())
-        self.host.post(order(kind="set", values={"sync_every": 6}))
-        self.host.post(order(kind="pause"))
-        sessions = [one.rounds.session for one in methods.values()]
-        self._wait_until(lambda: all(x.activity.work == PAUSED for x in sessions), "no pause")
-        last = max(one.round for one in methods.values())
-        self._wait_until(lambda: last in self.checks.stored(), "the paused round is not stored")
-        self.host.post(order(kind="resume"))
-        lengths = {one.settings["sync_every"] for one in methods.values()}
-        assert lengths == {6}, f"obeyed: the rounds have {lengths} steps"
-
-    def _drain(self, fault: Fault) -> None:
-        self._drained.add(fault.island)
-        self.host.post(DrainRequested(island=fault.island, message="the test says so"))
-        self._wait_until(lambda: fault.island not in self.processes, "it has not left")
-        self._wait_until(lambda: self.host.machine.status(0).departures, "the job has not noticed")
-        departures = self.host.machine.status(0).departures
-        assert departures == {"drained": 1}, f"obeyed: the job counts {departures}"
-
-    def _slow_disk(self, fault: Fault) -> None:
-        self.checks.expected += ["checkpoint skipped"]
-        _slow_down(self.host.scheduler.patch, LocalDraft, "commit", fault.lasts_s)
-
-    def _wait_until(self, is_true, text: str) -> None:
-        end_s = time.monotonic() + 10
-        while not is_true():
-            assert time.monotonic() < end_s, f"obeyed: {text}"
-            time.sleep(STEP_S / 2)
-
-    def _try_to_join(self, island: str, mistake: str, refusals: list[str]) -> None:
-        model, options = Model(), self._options()[0]
-        inner = torch.optim.AdamW(
-            model.parameters(), lr=1.0, eps=1e-4 if mistake == "eps" else 1e-8
-        )
-        if mistake == "shape":
-            model.scale.data = torch.ones(WIDTH + 1)
-        options |= {"length": {"sync_every": 7}, "option": {"sync_every": -1}}.get(mistake, {})
-        settings = self.host.settings | _TIMEOUTS | {"island": island}
-        try:
-            with atoll.join(settings | ({"job": "other"} if mistake == "job" else {})) as session:
-                getattr(atoll, self.history.method)(session, model, inner, **options)
-                refusals.append("no error")
-        except errors.AtollError as error:
-            refusals.append(repr(error))
-
     # --- islands ----------------------------------------------------------------------------------
 
     def _new_name(self) -> str:
-        return "abcdefgh"[len(self.starts)]
+        return next(name for name in "abcdefgh" if name not in self.starts)
 
     def _start(self, island: str, after_s: float = 0.0) -> None:
-        if island not in {*self.processes, *self._drained}:
+        if island not in {*self.processes, *self._gone}:
             self.starts[island] += 1
             assert self.starts[island] <= _MOST_RESTARTS, f"{island} keeps failing"
             ahead_s = self._random.uniform(-_DAY_S, _DAY_S) * self.history.has_wrong_clocks
@@ -413,71 +321,60 @@ class Job:
 
     def _launch(self, island: str, after_s: float) -> None:
         time.sleep(after_s)
+        shared = self.history.shares_disk
+        url = self._folder / ("checkpoints" if shared else f"checkpoints-{island}")
+        (logs := self._folder / island).mkdir(exist_ok=True)
+        settings = self.host.settings | _TIMEOUTS | {"island": island, "checkpoint_every": 3}
+        settings |= {"checkpoint_url": str(url), "log_dir": logs}
+        settings |= {"restart": self.starts[island] - 1} | self.history.settings
         try:
-            self._train(island)
-        except _RESTARTS_AFTER as error:
+            train(self, island, settings, next(self._numbers))
+        except errors.AtollError as error:
             self.say(island, "ends with", repr(error))
+            due = self._errors_due.pop(island, "")
+            is_explained = isinstance(error, _RESTARTS_AFTER) and self.checks.alarms.explains(error)
+            if not (re.search(due, repr(error)) if due else is_explained):
+                raise
             self._stop(island)
             if self.checks.round < self.history.rounds:
                 self._start(island, STEP_S)
         else:
+            if island in self._gone:
+                self._linger(island)
             self._stop(island)
 
-    def _options(self) -> tuple[dict, bool, bool]:
-        """Returns the method's, and whether the data are a stream and private."""
-        options = {"sync_every": 4, **self.history.options}
-        options |= {"fragments": 2} if self.history.method == "StreamingDiLoCo" else {}
-        return options, options.pop("stream", False), options.pop("private", False)
+    def _slow_down(self, owner: object, name: str, seconds: float) -> None:
+        """Lets other threads run before a call. Computing takes no time on the simulated clock."""
+        function, patch = getattr(owner, name), self.host.scheduler.patch
+        if seconds:
+            patch.setattr(owner, name, lambda *words: time.sleep(seconds) or function(*words))
 
-    def _train(self, island: str) -> None:
-        """An ordinary script, except that arithmetic takes the place of the gradient."""
-        history, model, average = self.history, Model(), Average(next(self._numbers))
-        options, is_stream, is_private = self._options()
-        inner = torch.optim.AdamW(model.parameters(), lr=1.0)
-        schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.99)
-        keep = {"average": average} | ({"schedule": schedule} if history.keeps_schedule else {})
-        settings = self.host.settings | _TIMEOUTS | {"island": island, "checkpoint_every": 3}
-        url = self._folder / ("checkpoints" if history.shares_disk else f"checkpoints-{island}")
-        (logs := self._folder / island).mkdir(exist_ok=True)
-        settings |= {"checkpoint_url": str(url), "log_dir": logs}
-        settings |= {"restart": self.starts[island] - 1}
-        step_s = STEP_S / history.speeds["abcdefgh".index(island) % len(history.speeds)]
-        data = atoll.Shards(lambda at: [*range(50)], 12) if is_stream else range(SAMPLES)
-        self.checks.watch_objects(island, schedule, average)
-        with atoll.join(settings) as session:
-            outer = getattr(atoll, history.method)(session, model, inner, keep=keep, **options)
-            self.checks.watch_method(outer, Model(), step_s=step_s, on_entered=self._wait_for_twins)
-            limits = {"rounds": history.rounds, "private": is_private}
-            compute, wait = partial(self._compute, island), partial(self._wait, island, step_s)
-            for batch in session.batches(data, batch_size=2, collate=sum, **limits):
-                compute(model, batch, outer.running)
-                schedule.step()
-                average.update(outer.running)
-                wait(outer)
-                outer.step()
-            if island not in self._drained:
-                self.checks.finished(island)
-        self.checks.conduct[island].after_session()
+    def _step_s(self, island: str) -> float:
+        return STEP_S / self.history.speeds["abcdefgh".find(island) % len(self.history.speeds)]
 
-    def _compute(self, island: str, model: Model, batch: int, round_: int) -> None:
-        """In the loop itself, atoll would search this job for the script's variables."""
-        self.checks.before_step(island)
-        factor = self._spoils.pop(island, 1 - (SAMPLES + batch) / 2**18)
-        frozen = self.history.method == "Auto" and round_ > 2  # a row, from then on
-        for parameter in model.parameters():
-            parameter.data[int(frozen and parameter.dim() > 1) :].mul_(factor)
+    # --- what the script calls --------------------------------------------------------------------
 
-    def _wait(self, island: str, step_s: float, outer) -> None:
-        time.sleep(step_s)
+    def watch(self, outer, first_model) -> None:
+        step_s = self._step_s(outer.rounds.session.island)
+        self.checks.watch_method(outer, first_model, step_s=step_s, on_entered=self._wait_for_twins)
+
+    def wait(self, island: str, outer) -> None:
+        time.sleep(self._stalls.pop(island, self._step_s(island)))
         while self._must_wait_for_faults(self.history.rounds - outer.running):
             time.sleep(STEP_S)
         if island not in self._twins:
             self._wait_for_twins()
 
+    def finished(self, island: str) -> None:
+        if island not in self._gone:
+            self.checks.finished(island)
+
     def _must_wait_for_faults(self, rounds_left: int) -> bool:
         """The job must not end before them."""
+        if not self._faults or self._faults[0].kind == "after_end":
+            return False
         is_near = self._is_fault_due() and self._faults[0].kind != "last_join"
-        return bool(self._faults) and rounds_left <= 1 + is_near
+        return rounds_left <= 1 + is_near
 
     def _is_fault_due(self) -> bool:
         return bool(self._faults) and self._faults[0].round <= self.checks.round
@@ -490,11 +387,10 @@ class Job:
             time.sleep(STEP_S / 2)
 
 
-def _slow_down(patch, owner: object, name: str, seconds: float) -> None:
-    """Lets other threads run before a call. Computing takes no time on the simulated clock."""
-    function = getattr(owner, name)
-    if seconds:
-        patch.setattr(owner, name, lambda *arguments: time.sleep(seconds) or function(*arguments))
+def _small_chunks(end: int, begin: int = 0, *, on_host: bool = False) -> list[slice]:
+    """A wide model's pieces are summed in several chunks, as a real one's are."""
+    size = 1 << 14 if on_host else end
+    return [slice(at, min(end, at + size)) for at in range(begin, end, size or 1)]
 
 
 def run(history: History, say=lambda *words: None) -> Job:

@@ -9,8 +9,12 @@ from dataclasses import replace
 
 import pytest
 import torch._dynamo
-from job_histories import WITH_MISHAPS, Fault, History, Model, drawn, run
+from combinations import METHODS
+from history_script import Model
+from job_histories import WITH_MISHAPS, Fault, History, drawn, run
+from mishaps import MISHAPS
 
+from atoll.compat.legacy.stragglers import WithStragglers
 from atoll.control.membership import orders
 from atoll.control.membership.records import Peer
 from atoll.data import journal, ledger
@@ -18,6 +22,7 @@ from atoll.errors import CheckpointError
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.outer import Eager, Nesterov
 from atoll.model.buffers import SharedBuffers
+from atoll.model.undone import UndoCheck
 from atoll.session import Session
 from atoll.session.island_checkpoints import IslandCheckpoints
 from atoll.training.job.extra_state.following import FollowingSchedules
@@ -44,7 +49,7 @@ def test_a_history_keeps_the_invariants(seed):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + 48))
+@pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS)))
 def test_a_history_with_a_mishap_keeps_the_invariants(seed):
     run(drawn(seed))
 
@@ -120,6 +125,14 @@ def forgets_an_island_that_is_restarted(patch):
         state.job.absent.pop(event.island, None)
 
     patch.setattr(orders, "kill", kill_and_forget)
+
+
+def serves_nothing_after_a_late_last_round(patch):
+    patch.setattr(WithStragglers, "_has_run_ended", lambda _: False)
+
+
+def takes_a_repeated_step_for_an_undone_exchange(patch):
+    patch.setattr(UndoCheck, "drop_work", lambda _: None)
 
 
 def keeps_dropped_steps_in_kept_objects(patch):
@@ -240,11 +253,17 @@ FAULTS = {
     ),
 }
 """The check that finds each fault, and histories to try. A race takes several."""
+RARE_FAULTS = {
+    serves_nothing_after_a_late_last_round: ("no false alarm: .* has ended before", [drawn(12)]),
+    takes_a_repeated_step_for_an_undone_exchange: ("no false alarm: .* back to its", [drawn(104)]),
+}
 
 
-@pytest.mark.parametrize("put_back", FAULTS, ids=lambda function: function.__name__)
+@pytest.mark.parametrize(
+    "put_back", [*FAULTS, *map(full, RARE_FAULTS)], ids=lambda function: function.__name__
+)
 def test_a_history_fails_with_this_fault_and_passes_without_it(put_back):
-    check, histories = FAULTS[put_back]
+    check, histories = (FAULTS | RARE_FAULTS)[put_back]
     with pytest.MonkeyPatch.context() as patch:
         put_back(patch)
         with pytest.raises(AssertionError, match=f"^{check}"):  # noqa: PT012
@@ -257,8 +276,8 @@ def test_a_history_fails_with_this_fault_and_passes_without_it(put_back):
 @pytest.mark.parametrize("seed", range(12))
 def test_buffers_that_need_an_op_of_their_own_keep_the_invariants(seed, monkeypatch):
     class WithStatistics(Model):
-        def __init__(self):
-            super().__init__()
+        def __init__(self, width):
+            super().__init__(width)
             self.register_buffer("running_mean", torch.zeros(128))
 
     def after_forward(self, turn, *, counts, asks):
@@ -268,5 +287,5 @@ def test_buffers_that_need_an_op_of_their_own_keep_the_invariants(seed, monkeypa
     contribution = SharedBuffers.contribution
     monkeypatch.setattr(SharedBuffers, "contribution", after_forward)
     monkeypatch.setattr("atoll.model.buffers.WINDOW_BYTES", 64)
-    monkeypatch.setattr("job_histories.Model", WithStatistics)
+    monkeypatch.setattr("history_script.Model", WithStatistics)
     run(drawn(seed))
