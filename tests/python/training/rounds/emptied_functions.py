@@ -206,7 +206,7 @@ class Trial:
         return found | self._halving(names[len(names) // 2 :], history, fails=not found)
 
     def _failure(self, names: list[str], history: str) -> str:
-        seconds = self._seen[history]["seconds"] if history in self._seen else 10
+        seconds = self._seen[history]["seconds"] if history in self._seen else 4
         work = partial(failure_without, [self._functions[name] for name in names], history)
         failure = in_fork(work, int(1 + seconds if names[1:] else 3 + 2 * seconds))
         return "" if failure == "" else f"{history}: {failure or 'its process does not end'}"

@@ -272,10 +272,11 @@ class Mishaps:
         self.checks.alarms.expected += ["continuing from this island's own weights"]
         self.checks.alarms.faults.append(replace(fault, kind="kill"))
         self._start("b")
+        self._wait_until(lambda: "a" not in self.processes, "the joiner gets no state")
+        self._start("a", 1.0)  # The job waits for it if it has committed a later round.
         self._wait_until(lambda: self.checks.is_in("b"), "the joiner does not go on")
         self._wait_for_rounds(1)
         assert self.checks.tags["b"].origin == 1, "kept objects: the small ones are fresh"
-        self._start("a")
 
     def _after_end(self, fault) -> None:
         """An island joins while the members store their last round."""
