@@ -95,7 +95,7 @@ class Children:
         self._failed.pop(island, None)
         self._terminating.discard(island)
         self._running[island] = [self._start(island, command, plan) for plan in processes]
-        return [child.process.pid for child in self._running[island]]
+        return self.pids(island)
 
     def _start(self, island: str, command: Sequence[str], plan: ProcessPlan) -> _Child:
         log = self._open_log(plan.log)
@@ -149,6 +149,9 @@ class Children:
     def running(self) -> set[str]:
         """The islands that have a running process."""
         return set(self._running)
+
+    def pids(self, island: str) -> list[int]:
+        return [child.process.pid for child in self._running.get(island, ())]
 
     def terminate(self, island: str) -> None:
         """Sends SIGTERM to an island's processes."""

@@ -216,6 +216,7 @@ class Job:
             self._processes.troubles,
             host=HOST,
             now_s=self._loop.time(),
+            pids=self._processes.children.pids,
         )
 
     def _on_line(self, label: str, text: str) -> None:

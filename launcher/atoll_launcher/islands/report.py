@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import contextlib
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
+from atoll.control.activity import WORK_LIMIT_S
 from atoll.control.pb import control_pb2 as pb
 from atoll_launcher.islands.exits import Exit
 from atoll_launcher.islands.supervisor import RESTART_WINDOW_S, IslandRecord, IslandState
@@ -15,6 +19,9 @@ MAX_TAIL_LINES = 40
 MAX_LINE_CHARS = 300
 """Each line is cut to this many characters."""
 STATES = {IslandState.WAITING: "restarting"}
+_LOADED_BYTES = 32 << 20
+"""Loading is reported in steps of this size, which a process that only polls or logs rarely
+reaches."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +39,7 @@ def build_report(
     *,
     host: str,
     now_s: float,
+    pids: Callable[[str], Iterable[int]] = lambda island: (),
 ) -> pb.LauncherNews:
     """Returns the current report. `now_s` is on the supervisor's clock."""
     return pb.LauncherNews(
@@ -40,7 +48,23 @@ def build_report(
             for island in islands.values()
         ],
         troubles=[f"{host}: {text}" for text in sorted(troubles)],
+        # A script that trains without ever joining also reads.
+        loaded_bytes={
+            name: sum(map(_bytes_loaded_by, pids(name))) // _LOADED_BYTES * _LOADED_BYTES
+            for name, island in islands.items()
+            if not island.has_joined and now_s < island.started_at_s + WORK_LIMIT_S
+        },
     )
+
+
+def _bytes_loaded_by(pid: int) -> int:
+    """Adds a process's resident memory, which has its mapped files, to its reads and writes."""
+    total = 0
+    for file, pattern, unit in (("status", r"VmRSS:\s*(\d+)", 1024), ("io", r"[rw]char: (\d+)", 1)):
+        with contextlib.suppress(OSError):
+            text = Path(f"/proc/{pid}/{file}").read_text(errors="replace")
+            total += unit * sum(map(int, re.findall(pattern, text)))
+    return total
 
 
 def _island_report(

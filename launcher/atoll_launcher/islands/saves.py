@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from atoll.storage.checkpoint import status as statuses
 from atoll.storage.checkpoint.status import SaveStatus
 from atoll_launcher.remote.remote_child import ask_for_time
+from atoll_launcher.remote.service import postpone_kill
 
 ANSWER_S = 10.0
 """A process that takes up no order for this long is frozen."""
@@ -168,6 +169,7 @@ class Saves:
             if busy and now_s - quiet_s >= PROGRESS_S:
                 show(statuses.describe_progress(busy))
                 ask_for_time()
+                postpone_kill()
                 quiet_s = now_s
             self._following = self._loop.call_later(4 * _POLL_S, poll, quiet_s if busy else now_s)
 

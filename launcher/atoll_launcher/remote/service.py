@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -68,7 +70,9 @@ class Service:
             "RestartSec=15",
             "# SIGTERM goes to atoll alone, which has the hosts store their last round.",
             "KillMode=mixed",
+            "# atoll asks for more time while they do.",
             f"TimeoutStopSec={_STOP_MINUTES}min",
+            "NotifyAccess=main",
             "# If the kernel kills a script for lack of memory, atoll restarts it.",
             "OOMPolicy=continue",
             "",
@@ -122,6 +126,15 @@ class Service:
             "to end it: atoll stop",
             f"to remove the service: systemctl --user disable --now {self.name}",
         ]
+
+
+def postpone_kill() -> None:
+    """Begins systemd's time for a stop anew, if this process is a service (sd_notify(3))."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, kind) as link:
+            text = f"EXTEND_TIMEOUT_USEC={_STOP_MINUTES * 60_000_000}"
+            link.sendto(text.encode(), re.sub("^@", "\0", address))
 
 
 def _shutdown_warning() -> list[str]:

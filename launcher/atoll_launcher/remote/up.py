@@ -51,7 +51,7 @@ from atoll_launcher.remote.prepare import (
 )
 from atoll_launcher.remote.removed_hosts import RemovedHosts
 from atoll_launcher.remote.request import UpRequest, assignments
-from atoll_launcher.remote.service import Service
+from atoll_launcher.remote.service import Service, postpone_kill
 from atoll_launcher.remote.ssh_process import SshProcess
 from atoll_launcher.remote.stored_on_hosts import (
     StoredOnHosts,
@@ -595,6 +595,8 @@ class Up:
         self._left.read(name, line)
         if line.startswith(SHUTDOWN_LINE):
             self._shutting_down.add(name)
+        if line.startswith("saving "):
+            postpone_kill()
         if line.startswith(("saving ", RUNS_ON)):
             self._saving_s = self._loop.time()
             self._feed(sv.Saving(island=name))

@@ -41,6 +41,7 @@ from atoll.control.membership.events import (
     Wait,
     WaitGivenUp,
 )
+from atoll.control.membership.loading import prolong_waits
 from atoll.control.membership.measuring import on_links
 from atoll.control.membership.messages import (
     Departure,
@@ -118,6 +119,8 @@ class CoordinatorMachine:
                 outage.on_arrival(state, is_local=is_local)
                 if event.stored:
                     newest_state.expect(state, sorted(event.islands), event.stored)
+                if prolong_waits(state, event.loading):
+                    self._pulse.note_loading(state)
             case Failed(peer=failed):
                 if self.absent(failed) is not None:
                     state.peers[failed].has_failed = True

@@ -79,11 +79,13 @@ class StreamLost:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LauncherHeard:
     """A launcher has got through, as its islands could if they were alive. Its first message names
-    them, and the newest checkpoint that they will offer."""
+    them, and the newest checkpoint that they will offer. The scripts of those that are
+    `loading` have made progress since its last report."""
 
     is_local: bool = False
     islands: frozenset[str] = frozenset()
     stored: int = 0
+    loading: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

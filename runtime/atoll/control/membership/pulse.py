@@ -19,7 +19,11 @@ class Pulse:
 
     def __init__(self) -> None:
         self._work = ""
-        self._works_until_s = self._trains_until_s = -math.inf
+        self._works_until_s = self._trains_until_s = self._loads_until_s = -math.inf
+
+    def note_loading(self, state: State) -> None:
+        """Stops the deadlines of those that wait outside the view for a script that loads."""
+        self._loads_until_s = state.now_s + state.options.shards_timeout_s
 
     def answer(self, state: State, peer: Peer, heartbeat: Heartbeat) -> Heartbeat:
         """Records a peer's heartbeat and returns the answer."""
@@ -35,6 +39,8 @@ class Pulse:
         if peer.work in MOVES_DATA or (peer.work and not moves_data):
             self._work, self._works_until_s = peer.work, until_s
         waits = "" if state.job.wait is None else newest_state.WORK
+        if now_s < self._loads_until_s and not state.is_member(peer.id):
+            waits = waits or "waiting for a script to load its model"
         return Heartbeat(
             work=self._work if now_s < self._works_until_s else waits,
             training=now_s < self._trains_until_s,

@@ -924,12 +924,21 @@ class SupervisedIsland(_message.Message):
     def __init__(self, island: _Optional[str] = ..., state: _Optional[str] = ..., restarts: _Optional[int] = ..., error: _Optional[str] = ..., ended_s: _Optional[float] = ..., log: _Optional[str] = ..., tail: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LauncherNews(_message.Message):
-    __slots__ = ("islands", "troubles")
+    __slots__ = ("islands", "troubles", "loaded_bytes")
+    class LoadedBytesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     ISLANDS_FIELD_NUMBER: _ClassVar[int]
     TROUBLES_FIELD_NUMBER: _ClassVar[int]
+    LOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
     islands: _containers.RepeatedCompositeFieldContainer[SupervisedIsland]
     troubles: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, islands: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., troubles: _Optional[_Iterable[str]] = ...) -> None: ...
+    loaded_bytes: _containers.ScalarMap[str, int]
+    def __init__(self, islands: _Optional[_Iterable[_Union[SupervisedIsland, _Mapping]]] = ..., troubles: _Optional[_Iterable[str]] = ..., loaded_bytes: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class LogPart(_message.Message):
     __slots__ = ("request", "lines", "end")

@@ -61,6 +61,13 @@ class _Launcher:
     """Problems that the launcher has reported with its machine."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     commands: asyncio.Queue[pb.LauncherCommand] = field(default_factory=asyncio.Queue)
+    loaded_bytes: dict[str, int] = field(default_factory=dict)
+
+    def loading(self, news: pb.LauncherNews) -> frozenset[str]:
+        """Returns the islands that have come further than ever, as no crash loop does."""
+        before, now = self.loaded_bytes, news.loaded_bytes
+        self.loaded_bytes = {n: max(now[n], before.get(n, 0)) for n in self.islands if n in now}
+        return frozenset(n for n, most in self.loaded_bytes.items() if most > before.get(n, 0))
 
 
 @dataclass(eq=False, slots=True)
@@ -255,7 +262,8 @@ class Operators:
         first = LauncherHeard(is_local=is_local, islands=launcher.islands, stored=launcher.stored)
         term.post(first)
         while isinstance(message := await context.read(), pb.LauncherMessage):
-            term.post(LauncherHeard(is_local=is_local))
+            loading = launcher.loading(message.news) if message.HasField("news") else frozenset()
+            term.post(LauncherHeard(is_local=is_local, loading=loading))
             if message.HasField("news"):
                 self._record_news(launcher, message.news)
                 continue

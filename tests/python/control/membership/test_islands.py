@@ -3,12 +3,14 @@
 from bench import peer_id
 from shard_bench import ShardBench
 
+from atoll.control.membership.events import LauncherHeard
 from atoll.control.membership.messages import (
     ChangeKind,
     Departure,
     Expelled,
     Fence,
     Fenced,
+    Heartbeat,
     Holding,
     Install,
     Installed,
@@ -49,6 +51,20 @@ def test_an_incomplete_island_is_expelled_with_the_missing_shards_named():
     assert (
         "shards 0 of the 2 of island 'b' did not call atoll.join() within 3 s" in expulsion.message
     )
+
+
+def test_an_incomplete_island_stays_while_its_script_loads():
+    bench, peers = ShardBench(shards_timeout_s=3.0).form_islands("a"), ["a0", "a1", "b1"]
+    bench.join_shard("b1", others="a")
+    for _ in range(4):
+        bench.drive(LauncherHeard(loading=frozenset("b")))
+        bench.beat(2.0, peers)
+    assert not bench.received("b1", Expelled)
+    assert bench.received("b1", Heartbeat)[-1].work  # Its deadline stands still.
+    assert not bench.received("a0", Heartbeat)[-1].work
+    bench.drive(LauncherHeard(loading=frozenset("c")))
+    bench.beat(1.2, peers)
+    assert bench.expelled("b1").reason is Departure.INCOMPLETE
 
 
 def test_all_islands_must_have_the_same_number_of_shards():

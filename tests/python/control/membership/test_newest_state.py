@@ -177,3 +177,14 @@ def test_a_newer_checkpoint_that_came_late_is_an_alarm_until_an_order(kind):
     bench.send("b", late)  # It has not obeyed yet.
     assert (bench.saved.ahead, bench.saved.stored) == ({}, {})
     assert "round 42" not in verdict(bench).headline
+
+
+def test_a_state_that_may_be_newer_is_awaited_while_its_script_loads():
+    bench = fresh()
+    bench.drive(LauncherHeard(islands=frozenset("a"), stored=42))
+    boot(bench, "b", 10)
+    for name in "aaac":
+        assert not source(bench)
+        bench.drive(LauncherHeard(loading=frozenset(name)))
+        bench.wait(0.6 * PATIENCE_S, beating="B")
+    assert source(bench) == {"B"}

@@ -4,7 +4,15 @@ import pytest
 from shard_bench import ShardBench
 
 from atoll.control.membership import regrouping
-from atoll.control.membership.messages import CAN_REGROUP, MAY_REGROUP, Departure, Expelled, Report
+from atoll.control.membership.events import LauncherHeard, Regrouped
+from atoll.control.membership.messages import (
+    CAN_REGROUP,
+    MAY_REGROUP,
+    Departure,
+    Expelled,
+    Install,
+    Report,
+)
 from atoll.control.store import encode
 
 PEERS = ShardBench.peers("bc")
@@ -47,3 +55,16 @@ def test_the_larger_island_never_begins_alone(monkeypatch):
     assert not bench.machine.view.members
     stored = encode.from_json(encode.to_json(bench.machine._state.snapshot()))
     assert (stored.shards, stored.regrouped.islands, stored.regrouped.round) == (3, ("b", "c"), 7)
+
+
+def test_a_restarted_island_is_awaited_while_its_script_loads(monkeypatch):
+    monkeypatch.setattr(regrouping, "PATIENCE_S", 5.0)
+    bench, back = job(), ["d0", "d1", "d2"]
+    bench.machine._state.job.regrouped = Regrouped(islands=("c", "d"), round=7)
+    for peer in back:
+        bench.join_shard(peer, shards=3)
+    for name in "ccce":
+        assert not bench.received("d0", Install)
+        bench.drive(LauncherHeard(loading=frozenset(name)))
+        bench.beat(3.0, back)
+    assert bench.received("d0", Install)
