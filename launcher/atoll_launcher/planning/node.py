@@ -219,8 +219,8 @@ def show(options: Mapping[str, Any], shape: Shape, *, as_json: bool) -> int:
     own, bf16_bytes = fits[asked], 2 * shape.params
     kept = fit(request.job, choices[asked], node, replace(step, kept_bytes=bf16_bytes))
     print(
-        f"\nif the host has room, a checkpoint borrows {gib(own.copy_bytes)} more while it is "
-        f"written, and followers up to {gib(own.follower_bytes)}\n"
+        f"\nif the host has room, followers get up to {gib(own.follower_bytes)} more, and a "
+        f"checkpoint {gib(own.copy_bytes)} where a file is slow\n"
         f"a checkpoint has {gib(own.checkpoint_bytes)}, and the disk needs up to "
         f"{gib(own.disk_bytes)}\na bf16 copy of the model in keep= adds {gib(bf16_bytes)} to a "
         f"checkpoint, and {gib(kept.disk_bytes - own.disk_bytes)} to the disk"

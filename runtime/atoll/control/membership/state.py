@@ -397,7 +397,9 @@ class State:
         )
         self.depart(peer, reason, message, expel=True)
         explanation = f"shard {peer.info.shard} of this island was lost ({reason.value}): {message}"
+        if reason not in (Departure.DRAINED, Departure.STOPPED):  # These concern all shards.
+            reason, message = Departure.SHARD_LOST, explanation
         for other in others:
-            self.depart(other, Departure.SHARD_LOST, explanation, expel=True)
+            self.depart(other, reason, message, expel=True)
         if needs_abort:
             self.views.broken = True

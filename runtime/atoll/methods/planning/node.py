@@ -88,8 +88,8 @@ class Fit:
         training_bytes: Parameters, gradients and moments.
         step_bytes: Activations, and whatever else exists only during a step.
         host_bytes: What the host's memory must hold.
-        copy_bytes: A checkpoint's copy, while it is written. It is on the host's disk unless its
-            memory has room for it too (`atoll.transport.state.budget`).
+        copy_bytes: A checkpoint's copy, while it is written. It is in a file, unless that is slow
+            and the memory has room for it too (`atoll.transport.state.budget`).
         follower_bytes: The most that followers add to the host's memory, if it has room.
         checkpoint_bytes: The size of one checkpoint.
         disk_bytes: The checkpoints that are kept or being written, and all copies in files.

@@ -242,7 +242,7 @@ class Serving:
             manifest_bytes=len(parcel.manifest),
             manifest_digest=digest(parcel.manifest),
         )
-        return _Answer(offer=offer, parcel=parcel, key=key, wanted_s=time.monotonic())
+        return _Answer(offer=offer, parcel=parcel, key=key, wanted_s=followed.wanted_s)
 
     def _publish(self) -> None:
         """Serves each follower's manifest and data at its place, and then offers them."""

@@ -9,7 +9,7 @@ buffers after those of the shared state:
     manifest size (8 bytes), manifest, data     (place 1)
     ...
 
-Thread: any for `AttachmentPublisher`, the user's for `fetch_attachment`.
+Thread: any.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import contextlib
 import functools
 import struct
 import threading
-import time
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -104,15 +103,19 @@ class AttachmentPublisher:
             self._keeps_former = keeps_former
             self._publish()
 
-    def put(self, place: int, values: dict[str, Any], data: torch.Tensor) -> None:
+    def put(
+        self, place: int, values: dict[str, Any], data: torch.Tensor, also_at: Sequence[int] = ()
+    ) -> None:
         """Works like `set`, and publishes the attachment."""
-        self.set(place, values, data)
+        self.set(place, values, data, also_at)
         with self._lock:
             if self._shared is not None:
                 self._publish()
 
-    def set(self, place: int, values: dict[str, Any], data: torch.Tensor) -> None:
-        """Sets the attachment at `place`. Peers see it after the next `put` or `publish`.
+    def set(
+        self, place: int, values: dict[str, Any], data: torch.Tensor, also_at: Sequence[int] = ()
+    ) -> None:
+        """Sets the attachment at `place` and `also_at`. Peers see it after `put` or `publish`.
 
         Args:
             values: JSON values that describe it.
@@ -120,9 +123,10 @@ class AttachmentPublisher:
         """
         buffers = _encode_attachment(values, bytes_of(data) if data.numel() else _NO_DATA)
         with self._lock:
-            missing = range(len(self._attachments), max(RESERVED_PLACES, place + 1))
-            self._attachments += [_unused() for _ in missing]
-            self._attachments[place] = buffers
+            for at in (place, *also_at):
+                missing = range(len(self._attachments), max(RESERVED_PLACES, at + 1))
+                self._attachments += [_unused() for _ in missing]
+                self._attachments[at] = buffers
 
     def clear(self, place: int) -> None:
         """Removes the attachment at `place`. Peers see this after the next `put` or `publish`."""
@@ -178,6 +182,8 @@ def fetch_attachment(
     wanted: Callable[[dict[str, Any]], bool],
     most_bytes: int,
     end: float,
+    allocate: Callable[[int], torch.Tensor] | None = None,
+    may_send: Callable[[], bool] = lambda: True,
 ) -> tuple[dict[str, Any], torch.Tensor] | None:
     """Fetches an attachment from one member.
 
@@ -186,6 +192,8 @@ def fetch_attachment(
         place: The attachment's number.
         wanted: Decides from the attachment's values whether to fetch its data.
         end: The deadline, on `Activity.clock`.
+        allocate: Returns so many bytes to receive into.
+        may_send: As for `Transfer`. It may raise an error to end the fetch.
 
     Returns:
         The values and the data, on the host. None if the attachment is missing or unwanted, the
@@ -207,7 +215,7 @@ def fetch_attachment(
         raise errors.MismatchError(
             f"a member keeps {nbytes} bytes beside the shared state, more than {most_bytes}"
         )
-    target = host_memory.zeros(nbytes, dtype=torch.uint8)
+    target = allocate(nbytes) if allocate else host_memory.zeros(nbytes, dtype=torch.uint8)
     received: set[Chunk] = set()
     mismatches: list[ChunkRequest] = []
     while served is not None and served[1] == manifest:
@@ -221,11 +229,12 @@ def fetch_attachment(
             served[0],
             end,
             first_buffer=after + len(_HEADER_BUFFERS),
+            may_send=may_send,
             on_mismatch=mismatches.append,
         )
         if transfer.run():
             return manifest.values, target
-        if time.monotonic() > end:
+        if collectives.activity.clock() > end:
             return None
         # The holder may have republished the attachment under a newer op number.
         received.update(chunk_fetch.tally.fetched)

@@ -23,9 +23,9 @@ from atoll.training.rounds.serving.joining.draft import Draft
 from atoll.transport.state import attachments, budget
 from in_memory.threads import current_task
 
-COPY, FRESH, HASH, CODEC, PATCH = 9e9, 0.5e9, 10e9, 25e9, 0.15e9
-"""Bytes a second on one core of a virtual AMD EPYC: a copy, the first write to new memory or a new
-file, a digest, a codec, and the packing or applying of a follower's rows."""
+COPY, FRESH, FILE, HASH, CODEC, PATCH = 9e9, 0.5e9, 3.5e9, 10e9, 25e9, 0.15e9
+"""Bytes a second on one core of a virtual AMD EPYC: a copy, the first write to new memory and to a
+new file with huge pages, a digest, a codec, and the packing or applying of a follower's rows."""
 BUS, DISK = 25e9, 1e9
 """Assumed: one accelerator's PCIe 4 bus, and the disk that a machine's processes share."""
 SLOWEST = 1.5
@@ -58,7 +58,7 @@ class Costs:
         self.machines: defaultdict[str, Machine] = defaultdict(Machine)
         self.computes_until_s = 0.0
         """Until then a script or an exchange is busy with a pass over the model."""
-        self._ends, self._released = {}, weakref.WeakSet()
+        self._ends, self._released, self._files = {}, weakref.WeakSet(), weakref.WeakSet()
 
     def install(self, *, memory_bytes: float, disk_bytes: float, folder: Path) -> None:
         """Each site has this much in the large bytes. Its disk is `folder`/NAME."""
@@ -183,6 +183,7 @@ class Costs:
 
         def file(own, nbytes: int, make=budget.HostBudget._file):
             count((mapped := make(own, nbytes)).untyped_storage(), nbytes, "files")
+            self._files.add(mapped.untyped_storage())
             return mapped
 
         def release(tensor: torch.Tensor) -> None:
@@ -197,7 +198,8 @@ class Costs:
             if is_reused and end and not end.alive:
                 count(storage, storage.nbytes(), name="a checkpoint's copy")
             copy(packed, flat, begin)
-            self._take(_large(flat.nbytes), COPY if is_reused else FRESH)
+            rate = COPY if is_reused else FILE if storage in self._files else FRESH
+            self._take(_large(flat.nbytes), rate)
 
         def lay_out(memory, sizes, tables, lay_out=IslandMemory.lay_out) -> None:
             count(memory, 8 * sum(sizes), name="the slices of DDP")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import re
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,6 +18,7 @@ from test_churn import DIVERGENT, METHODS
 from atoll.methods.method import Method
 from atoll.session import Session
 from atoll.training.job.extra_state.kept import LARGE_BYTES, KeptSnapshot
+from atoll.training.job.extra_state.kept_downloads import KeptDownloads
 from atoll.training.job.extra_state.kept_sync import KeptSync
 
 pytestmark = pytest.mark.in_memory
@@ -73,6 +76,36 @@ def test_a_joiner_begins_where_the_others_are(name):
     assert joiner
     assert joiner == {at: first[at] for at in joiner}
     assert len({str(drawn) for drawn in recorder.drawn.values()}) == 3
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", ALL)
+def test_the_members_train_on_while_an_average_travels(name, monkeypatch, caplog):
+    """It arrives only once they have begun round 7."""
+    recorder, has_arrived, fetch = Recorder(), [], KeptDownloads._fetch
+
+    def fetch_slowly(*arguments, **options):
+        while "may_send" in options and not has_arrived:
+            time.sleep(0.01)
+        return fetch(*arguments, **options)
+
+    def on_step(job, island, round_, step):
+        recorder.on_step(job, island, round_, step)
+        if island is job.islands[0] and (round_, step) == (2, 3):
+            job.join_now(island)
+        has_arrived.extend([True] * (round_ >= 7))
+
+    for constant in ("LARGE_BYTES", "UNDO_BYTES"):
+        monkeypatch.setattr(f"atoll.training.job.extra_state.kept.{constant}", LARGE_BYTES // 2)
+    monkeypatch.setattr("atoll.training.job.extra_state.kept_downloads._PATIENCE_S", 0.1)
+    monkeypatch.setattr("atoll.training.job.extra_state.resting._OFFER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(KeptDownloads, "_fetch", fetch_slowly)
+    run_job(recorder.make(ALL[name]), rounds=10, founders=2, on_step=on_step)
+    [said] = [text for text in caplog.messages if text.startswith("keep:")]
+    begins, was = map(int, re.fullmatch(r"\D+(\d+)\D+(\d+), .*: average", said).groups())
+    first, joiner = recorder.seen["a"], recorder.seen["c"]
+    assert was < 7 <= begins
+    assert joiner[begins, 1] == (first[begins, 1][0], first[was, 1][1])
 
 
 @pytest.mark.sampled(1)
@@ -142,7 +175,7 @@ def test_all_processes_copy_from_the_same_island():
         nothing: Any = SimpleNamespace(names=())
         slices = SimpleNamespace(joined=lambda kept: kept)
         resting: Any = SimpleNamespace(added_to=lambda kept: kept, slices=slices)
-        sync = KeptSync(cast("Any", session), nothing, nothing, after=1, resting=resting)
+        sync = KeptSync(cast("Any", session), nothing, nothing, resting=resting, place=2)
         snapshots = iter(finds)
         return sync._agreed(lambda: next(snapshots))
 

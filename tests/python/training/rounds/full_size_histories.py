@@ -8,8 +8,9 @@ All time-outs have their defaults. Each check raises AssertionError, headed by i
 no blame        no time-out fires, and no island is lost or warned of, unless a fault was drawn
 stored          the last round is stored, before the job counts as complete
 within plan     each site's memory and disk stay within what `atoll plan` says of this job
-no waiting      no member waits for a transfer or a disk, except for what changes in every step
-same objects    all processes of an island hold the kept model that one of the job's had
+at its need     a large host holds only its need, until the first fault and again after a rest
+no waiting      no member waits for a transfer or a disk
+same objects    a joiner's processes begin with a member's kept model of that step, or it warns
 followed        a follower that stays gets the last round, unless the hosts have no room for it
 """
 
@@ -75,6 +76,7 @@ SCALED = {
     "training.rounds.serving.joining.sweep._LEAST_SAVED_BYTES",
     "training.rounds.serving.replays._LARGE_STATE_BYTES",
     "training.rounds.serving.past_steps.SLOW_BYTES_PER_S",
+    "transport.state.budget._QUICK_BYTES",
 }
 """The constants that are compared with a model's bytes, or with a link's bandwidth."""
 _RESIZED = {
@@ -87,8 +89,9 @@ _RESIZED = {
 """Divided by the scale, these would be a few bytes."""
 _SAYS_NOTHING_FAILED = re.compile("checkpoint skipped|saving round|waiting for the job's model")
 _FOLLOWS_A_FAULT = re.compile("lost|expel|stop|rolled back|roll|again|back|moments|reach|keep the")
-_SLACK = 1.03
-"""Random generators and the tables of past steps do not grow with the model, but count here."""
+_LARGE_HOST_BYTES = 2048 * GIB
+_NEEDED = re.compile("outer_state|error_feedback|own_state|slices of DDP")
+"""Who may hold a buffer or a file in a job that nothing disturbs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,7 +108,7 @@ class History:
     projects: bool = False
     """Whether the script has a constraint, and no place for checkpoints."""
     link_bits_per_s: float = 2.5e9
-    memory_bytes: float = 2048 * GIB
+    memory_bytes: float = _LARGE_HOST_BYTES
     rounds: int = _NEVER
     """The loop's limit. Without one, the job is stopped after its faults."""
     seed: int = 0
@@ -130,7 +133,7 @@ def drawn(seed: int) -> History:
         seed=seed,
     )
     tight = plan_of(history).host_bytes / 0.9
-    return replace(history, memory_bytes=rng.choice([tight, 512 * GIB, 2048 * GIB]))
+    return replace(history, memory_bytes=rng.choice([tight, 512 * GIB, _LARGE_HOST_BYTES]))
 
 
 def plan_of(history: History) -> node.Fit:
@@ -145,6 +148,12 @@ def weights(history: History, rank: int, seed: int) -> torch.nn.ParameterDict:
     layers = range(LAYERS) if history.is_ddp else range(rank, LAYERS, history.processes)
     draw = lambda n: torch.randn(ROWS, WIDTH, generator=torch.Generator().manual_seed(seed + n))  # noqa: E731
     return torch.nn.ParameterDict({f"layer{n}": draw(n) for n in layers})
+
+
+def _copy_moments(inner: torch.optim.Optimizer) -> None:
+    """An accelerator's are no views of what it has loaded."""
+    for moments in inner.state.values():
+        moments |= {key: one.clone() for key, one in moments.items()}
 
 
 class Job(logging.Handler):
@@ -165,10 +174,12 @@ class Job(logging.Handler):
         self.costs = Costs(self.host.scheduler, self.scale, self._check_plan)
         self.islands, self.methods, self.starts = {}, {}, Counter()
         self.peaks, self.waited_s, self.versions = Counter(), Counter(), []
+        self.older = {}  # the round that a joiner's warning names, by island and first round
         self._in_step, self._trained_in = {}, {}  # since when, and the last round with a share
         self._is_disturbed = self._is_over = self._is_followed = self._is_refused = False
         self._followers, self._entries, self._last_round, self._drained = [], 0, 0, ""
-        self._numbers = itertools.count()
+        self._numbers, self._is_calm = itertools.count(), True
+        self._rolls, self._copies = {}, set()  # of the average, by island, rank and round
         self._struck = set()  # the islands that a fault may have cost their place
 
     def say(self, *words: object) -> None:
@@ -176,7 +187,9 @@ class Job(logging.Handler):
 
     def run(self) -> None:
         history = self.history
-        with self.host, warnings.catch_warnings():
+        with self.host, warnings.catch_warnings(), contextlib.ExitStack() as exits:
+            exits.callback((logger := logging.getLogger("atoll")).setLevel, logger.level)
+            logger.setLevel(logging.INFO)
             warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")
             self._install(self.host.scheduler.patch)
             self._start("a")
@@ -188,6 +201,7 @@ class Job(logging.Handler):
                 if fault.island not in self.islands:  # It has been drained.
                     fault = replace(fault, island=max(self.islands))
                 self.say(fault.kind, fault.island)
+                self._is_calm = False
                 getattr(self, f"_{fault.kind}")(fault)
                 self._wait_until_all_train()
             self._wait_until(lambda: self._last_round >= 2)
@@ -219,12 +233,7 @@ class Job(logging.Handler):
         def depart_and_check(state, peer, reason, message, **named) -> None:
             name, is_asked = peer.info.island, reason.value in ("finished", "drained", "stopped")
             text = f"{name} is out as {reason.value}: {message}"
-            is_asked |= (
-                name == self._drained and reason is Departure.SHARD_LOST
-            )  # A notice is short.
-            self._require(
-                is_asked or name in self._struck or self._entered_late(name), "no blame", text
-            )
+            self._require(is_asked or name in self._struck, "no blame", text)
             if reason is Departure.FINISHED and not history.projects:
                 text = f"{name} has left the job, and round {history.rounds} is not stored"
                 self._require(history.rounds in self._stored(), "stored", text)
@@ -334,6 +343,20 @@ class Job(logging.Handler):
                 time.sleep(1)
             self.host.kill(process)
 
+    def _rest(self, fault: Fault) -> None:
+        """The followers leave, and the job trains on until no island or follower is expected."""
+        while self._followers:
+            self.host.kill(self._followers.pop())
+        time.sleep(600)
+        began = self.round
+        self._wait_until(lambda: self.round > began + 2)
+        self._is_calm = True
+        for site in self.islands:
+            machine = self.costs.machines[site]
+            held = machine.held("memory") + machine.held("files")
+            spare = Counter({name: n for name, n in held.items() if not _NEEDED.search(name)})
+            self._require(not spare, "at its need", f"{site} still holds {self._parts(spare)}")
+
     def _stop_job(self) -> None:
         self._is_over = self._is_disturbed = True
         self.host.post(events.StopRequested(message="the test says so"))
@@ -371,8 +394,7 @@ class Job(logging.Handler):
         try:
             self._train(name, rank)
         except _RESTARTS_AFTER as error:
-            is_due = self._is_disturbed or self._entered_late(name)
-            self._require(is_due, "no blame", f"{name} ends with {error!r}")
+            self._require(self._is_disturbed, "no blame", f"{name} ends with {error!r}")
             self.say(name, rank, "ends with", repr(error))
         self._in_step.pop(name, None)
         for thread, _ in [*self.host.follow_calls.running.values()]:  # as at a process's exit
@@ -389,6 +411,7 @@ class Job(logging.Handler):
         history = self.history
         model = weights(history, rank, 0)
         inner = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
+        inner.register_load_state_dict_post_hook(_copy_moments)
         # Only the founders have the job's copy.
         copy = weights(history, rank, 100 * (1 + bool(self.round) + self.starts[name]))
         copy.requires_grad_(False).bfloat16()
@@ -424,12 +447,9 @@ class Job(logging.Handler):
     def _step(self, name: str, rank: int, outer, model, inner, copy) -> None:
         """In the loop itself, atoll would report the notes as variables that a restart loses."""
         self._last_round = outer.round
-        self._check_kept(name, rank, copy)
+        self._check_kept(name, rank, copy, outer)
         if rank == 0:
             self._in_step.pop(name, None)
-        for moments in inner.state.values():  # On an accelerator, they would be copies.
-            restored = {k: x for k, x in moments.items() if x.untyped_storage().size() > x.nbytes}
-            moments |= {key: one.clone() for key, one in restored.items()}
         for one, kept in zip(model.values(), copy.values(), strict=True):
             one.grad = one.detach()
             if self.history.kept == "average":
@@ -475,23 +495,34 @@ class Job(logging.Handler):
         text = record.getMessage()
         if not getattr(task.process, "rank", 0) or record.levelno > logging.INFO:
             self.say(task.process.name, record.levelname, text[:230])
+        if copied := re.match(r"round (\d+): copied the objects in keep= from (\w+)", text):
+            self._copies.add((task.process.name, task.process.rank, int(copied[1]), copied[2]))
+        if older := re.match(r"keep: round (\d+) begins with .* in round (\d+), because", text):
+            self._require(self.history.kept == "average", "same objects", text)
+            self.older[task.process.name, int(older[1])] = int(older[2])
+            return
         if "NoRoom" in text:
             has_room = self.history.memory_bytes > 1.2 * sum(self._planned)
             self._require(not has_room, "followed", text)
             self._is_refused = True
-        if text.startswith("keep: ") and self._entered_late(task.process.name):
-            return
         if "NoRoom" in text or "the test says so')" in text:
             return
         is_due = self._is_disturbed and _FOLLOWS_A_FAULT.search(text) and "timed out" not in text
         is_fine = record.levelno <= logging.INFO or is_due or _SAYS_NOTHING_FAILED.search(text)
         self._require(is_fine, "no blame", f"{task.process.name}: {text}")
 
-    def _entered_late(self, name: str) -> bool:
-        return self._last_round == self.history.rounds and name not in self._trained_in
-
-    def _check_kept(self, name: str, rank: int, copy) -> None:
+    def _check_kept(self, name: str, rank: int, copy, outer) -> None:
         """An average's steps only move its rows."""
+        if self.history.kept and not outer.rounds.tally.steps_in_round:
+            self._rolls[name, rank, outer.running] = [one[0].tolist() for one in copy.values()]
+            for joiner, shard, round_, source in [*self._copies]:
+                named = self.older.get((joiner, round_), round_)
+                keys = (joiner, shard, round_), (source, shard, named)
+                if all(key in self._rolls for key in keys):
+                    self._copies.remove((joiner, shard, round_, source))
+                    text = f"{joiner} begins round {round_} without {source}'s of round {named}"
+                    is_same = self._rolls[keys[0]] == self._rolls[keys[1]]
+                    self._require(is_same, "same objects", text)
         if self.history.kept and not hasattr(copy, "is_checked"):
             copy.is_checked = True
             for key, founders in weights(self.history, rank, 200).bfloat16().items():
@@ -501,11 +532,12 @@ class Job(logging.Handler):
     def _check_plan(self, site: str, kind: str) -> None:
         if site == "follower":
             return
-        plan, history = self.plan, self.history
+        plan, history, check = self.plan, self.history, "within plan"
         if kind == "memory":
             held = self.costs.machines[site].held("memory")
-            most = sum(self._planned)
-            most = min(most * _SLACK, history.memory_bytes)
+            most = min(sum(self._planned), history.memory_bytes)
+            if self._is_calm and history.memory_bytes >= _LARGE_HOST_BYTES:
+                most, check = plan.host_bytes, "at its need"
         else:
             held, most = self.costs.on_disk(site), plan.disk_bytes
         used = held.total() * self.scale
@@ -514,12 +546,13 @@ class Job(logging.Handler):
             self.peaks_of = getattr(self, "peaks_of", {}) | {kind: self._parts(held)}
         if used > most:
             text = f"{site}'s {kind} has {used / GIB:.0f} of {most / GIB:.0f} GiB"
-            self._require(False, "within plan", f"{text}: {self._parts(held)}")
+            self._require(False, check, f"{text}: {self._parts(held)}")
 
     @property
     def _planned(self) -> tuple[float, ...]:
         plan = self.plan
-        return plan.host_bytes, plan.copy_bytes, plan.follower_bytes * self._is_followed
+        borrows = self.history.memory_bytes < _LARGE_HOST_BYTES
+        return plan.host_bytes, plan.copy_bytes * borrows, plan.follower_bytes * self._is_followed
 
     def _parts(self, held: Counter) -> str:
         """Lists who holds how many bytes a parameter."""
@@ -537,11 +570,13 @@ class Job(logging.Handler):
         ):
             for name in self._in_step:
                 outer = self.methods[name]
+                if outer.round == self.history.rounds and self.history.kept == "average":
+                    continue  # Its last value cannot travel before the training is over.
                 if name in self._trained_in and not outer.rounds.server.kept_sync.is_missing:
                     self.waited_s[name] += outer.rounds.session._has_state
             history = self.history
             # A joiner replays the exchanges that were in flight as it entered the view.
-            each = history.params * (0.6 + 2.2 * (history.kept == "average")) / self._rate
+            each = history.params * 0.6 / self._rate
             most_s = STEP_S + self._entries * each
             for name, waited_s in self.waited_s.items():
                 text = f"{name} has waited {waited_s} s for transfers, and may wait {most_s:.0f} s"
@@ -565,8 +600,6 @@ def main(first: int, end: int | None = None) -> int:
     import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 
     gc.freeze()  # An island searches the heap for its schedule.
-    if end is None:
-        logging.getLogger("atoll").setLevel(logging.INFO)
     failed = 0
     for seed in range(first, end or first + 1):
         began_s = time.process_time()

@@ -1,5 +1,6 @@
 """Histories of a job with 8 B parameters, and faults that they must find once they are back."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -11,10 +12,13 @@ from atoll.storage.follower.folder import Folder
 from atoll.storage.follower.versions import Follower
 from atoll.storage.publisher.series import Series
 from atoll.storage.publisher.serving import Serving
+from atoll.training.job.extra_state import kept_downloads, kept_sync
 from atoll.training.job.extra_state.kept_slices import KeptSlices
 from atoll.training.job.extra_state.resting import RestingObjects
+from atoll.training.rounds.serving.past_steps import PastSteps
 from atoll.training.rounds.serving.projected import ProjectedTheta
 from atoll.training.rounds.state.outer_state import OuterState
+from atoll.transport.state.budget import HostBudget
 
 pytestmark = [pytest.mark.simulation, pytest.mark.full]
 
@@ -28,6 +32,10 @@ def history(*kinds, **fields):
 JOIN = history("join", is_ddp=True, kept="reference")
 RETURN = history("kill", fragments=1, link_bits_per_s=1e9)
 FOLLOWER = history("follower", rounds=4)
+AVERAGE = history("join", kept="average", link_bits_per_s=1e9)
+LATE = history("join", kept="average", rounds=4)
+RESUME = history("rollback", is_ddp=True, kept="reference")
+DRAIN = history("drain", fragments=1, link_bits_per_s=1e9)
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4, 7, 8, 10, 15, 19])
@@ -36,7 +44,9 @@ def test_a_history_keeps_the_checks(seed):
     run(drawn(seed))
 
 
-@pytest.mark.parametrize("own", [JOIN, RETURN], ids=["join", "return"])
+@pytest.mark.parametrize(
+    "own", [JOIN, RETURN, RESUME, DRAIN], ids=["join", "return", "resume", "drain"]
+)
 def test_a_joiner_stays_within_the_plan(own):
     run(own)
 
@@ -81,8 +91,32 @@ def leaves_while_another_process_packs(patch):
     patch.setattr(Follower, "_is_packed", lambda *_: False)
 
 
-def fetches_a_reference_while_the_others_wait(patch):
+def fetches_a_reference_only_for_its_first_round(patch):
     patch.setattr(RestingObjects, "fetch_early", lambda *_: None)
+
+
+def waits_for_an_average(patch):
+    patch.setattr(kept_downloads, "_PATIENCE_S", math.inf)
+
+
+def begins_with_an_older_average_in_silence(patch):
+    patch.setattr(kept_sync.logger, "warning", lambda *_: None)
+
+
+def gives_up_on_members_that_copy_for_a_checkpoint(patch):
+    patch.setattr("atoll.training.rounds.serving.saved.SAVING", "something else")
+
+
+def borrows_memory_on_a_large_host(patch):
+    patch.setattr(HostBudget, "quick_file", lambda *_: None)
+
+
+def keeps_steps_that_lead_nowhere(patch):
+    patch.setattr(PastSteps, "skip", lambda *_: None)
+
+
+def keeps_what_followers_have_left(patch):
+    patch.setattr("atoll.storage.publisher.serving._AWAY_S", math.inf)
 
 
 def keeps_every_version_for_joiners(patch):
@@ -113,7 +147,16 @@ PUT_BACK = {
     never_packs_again: ("followed", history("packing")),
     trips_over_hidden_files_of_nfs: ("followed", FOLLOWER),
     leaves_while_another_process_packs: ("followed", FOLLOWER),
-    fetches_a_reference_while_the_others_wait: ("no waiting", replace(JOIN, link_bits_per_s=1e9)),
+    fetches_a_reference_only_for_its_first_round: (
+        "same objects",
+        replace(JOIN, link_bits_per_s=1e9),
+    ),
+    waits_for_an_average: ("no waiting", AVERAGE),
+    begins_with_an_older_average_in_silence: ("same objects", AVERAGE),
+    gives_up_on_members_that_copy_for_a_checkpoint: ("no blame", LATE),
+    borrows_memory_on_a_large_host: ("at its need", history()),
+    keeps_steps_that_lead_nowhere: ("at its need", history("join", "rest")),
+    keeps_what_followers_have_left: ("at its need", history("follower", "rest", fragments=1)),
     keeps_every_version_for_joiners: (
         "within plan",
         history("join", fragments=1, link_bits_per_s=1e9),

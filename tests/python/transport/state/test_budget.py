@@ -7,6 +7,7 @@ import os
 import re
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -113,6 +114,19 @@ def test_memory_is_granted_beyond_the_need_until_it_is_given_back(monkeypatch):
     assert own.grant(4000, "followers") is not None
     monkeypatch.setattr(budget, "memory_bytes", lambda: (20_000, 1000))  # The script has grown.
     assert own.grant(1000) is None
+
+
+@pytest.mark.parametrize("case", ["quick", "small", "dirty pages", "slow", "full disk"])
+def test_a_large_copy_borrows_memory_only_if_a_file_would_hurt(case, monkeypatch, tmp_path):
+    have_memory(monkeypatch, 10_000 if case == "dirty pages" else 100_000)
+    monkeypatch.setattr(budget, "_QUICK_BYTES", 4096 if case == "small" else 1024)
+    monkeypatch.setattr(budget, "_QUICK_BYTES_PER_S", 1e15 if case == "slow" else 1.0)
+    if case == "full disk":
+        monkeypatch.setattr(budget.shutil, "disk_usage", lambda _: SimpleNamespace(free=4500))
+    own = budget.HostBudget(SessionSettings(checkpoint_folder=str(tmp_path)), 1000)
+    lease = Lease()
+    assert len(budget.ReusableBuffer(own).take(4096, lease)) == 4096
+    assert own._granted.total() == (0 if case == "quick" else 4096)
 
 
 def test_a_checkpoints_memory_goes_back_to_the_host_and_is_used_again():

@@ -177,6 +177,10 @@ class KeptObjects:
         """The objects' size, as far as it is known."""
         return sum(self._sizes.values())
 
+    @property
+    def has_large(self) -> bool:
+        return bool(self._large)
+
     def large_states(self) -> dict[str, Packed]:
         """Returns the present states of the large objects, without copying them."""
         parts: dict[str, Any] = {}

@@ -9,6 +9,10 @@ trained. If exchanges overlap, they have begun its first round by then. The join
 out, since it must not train against a fresh teacher or moving average. It takes the first answer,
 because a late member may be waiting for an op that needs the joiner.
 
+It also sits out the rounds in which a large snapshot travels (`kept_downloads`). An average has
+moved on by then, and no transfer that takes longer than a step could catch up with it. The joiner
+begins with the snapshot's, and says so.
+
 All processes of a joiner must copy from the same island, because values such as a gradient scaler's
 scale must be equal within an island.
 
@@ -17,6 +21,7 @@ Thread: the user's.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import logging
@@ -26,14 +31,9 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.control.activity import Patience
 from atoll.session.script_loops import Place, place_of
-from atoll.training.job.extra_state.kept import (
-    LARGE_BYTES,
-    LOOP,
-    KeptSnapshot,
-    named,
-    snapshot_from,
-)
-from atoll.transport.state.attachments import RESERVED_PLACES, fetch_attachment
+from atoll.training.job.extra_state.kept import LARGE_BYTES, LOOP, KeptSnapshot, named
+from atoll.training.job.extra_state.kept_downloads import STAYS_AT, OnItsWay, is_quick
+from atoll.transport.state.attachments import RESERVED_PLACES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -41,10 +41,9 @@ if TYPE_CHECKING:
     from atoll.control.membership.messages import PeerId
     from atoll.session.host import MethodHost
     from atoll.training.job.extra_state.kept import KeptObjects
+    from atoll.training.job.extra_state.kept_downloads import Wanted
     from atoll.training.job.extra_state.resting import RestingObjects
     from atoll.transport.state.attachments import AttachmentPublisher
-
-    Wanted = Callable[[dict[str, Any]], bool | None]
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +61,9 @@ _CHANNEL = 5
 _MAX_ATTEMPTS = 5
 """A holder may die after serving only some of a joiner's processes, which forces a retry."""
 
+_ON_ITS_WAY = 0
+"""Takes the place of a snapshot's origin in that comparison."""
+
 _UNNAMED = "the loop's large variables"
 _IS_WHOLE, _IS_PASSED_ON = "is_whole", "is_passed_on"
 """The marks of a snapshot with all objects that can be sent, and of one that a joiner passes on
@@ -77,12 +79,12 @@ class KeptSync:
         beside: AttachmentPublisher,
         keep: KeptObjects,
         *,
-        after: int,
         resting: RestingObjects,
+        place: int,
     ) -> None:
-        """`after` is the number of published buffers that belong to the shared state."""
+        """The last snapshot with the large objects also stays at `place`, while it is needed."""
         self._session, self._attachments, self._keep = session, beside, keep
-        self._state_buffers, self.resting = after, resting
+        self.resting, self._place_of_large = resting, place
         self._missing = keep.names  # not yet loaded from the job
         self._has_sat_out = self._lacks_large = False
         self._is_new = True  # until it has had the job's objects
@@ -94,7 +96,7 @@ class KeptSync:
         self._undo: tuple[KeptSnapshot, ...] = ()  # of the same rounds, with more objects
         self._members: frozenset[PeerId] = frozenset()
         self._owed: frozenset[PeerId] = frozenset()  # the new members that have not trained yet
-        self._place = self._place_of_large = self._round = 0
+        self._round = 0
         self._late: frozenset[PeerId] = frozenset()
         self._comparisons = 0  # within the island; used as the tag
         self._left_at: int | None = None  # the round of its objects, until a member supplies them
@@ -125,7 +127,8 @@ class KeptSync:
         """Fetches the small objects ahead of the shared state of `round_`. The holders may end
         their script as soon as they have given that."""
         if self._missing and round_:
-            self._with_state = self._newest(_is_small, holders) or self._with_state
+            with self.resting.downloads.waiting():
+                self._with_state = self._newest(_is_small, holders) or self._with_state
 
     def after_state(self) -> None:
         """Called when the shared state has arrived from other islands."""
@@ -153,10 +156,7 @@ class KeptSync:
         """
         self.resting.load_slices()
         if self._missing and round_ > 0:
-            if trains and self._session.peer_id not in idle:
-                self._load_from_job(round_)
-            else:
-                self._preview(self._agreed(self._newest))
+            self._ask_job(round_, trains=trains and self._session.peer_id not in idle)
         elif trains and self._missing:
             self.seed(None)
         self._check_return(round_)
@@ -190,14 +190,14 @@ class KeptSync:
             if self._captured and self._captured[-1].left_out:
                 # A loop may end within a round, whose own snapshot must stay as it began.
                 kept = self.resting.for_round(round_, has_new=True, is_owed=False)
-                self._attachments.put(self._place, kept.values() | {_IS_WHOLE: True}, kept.data)
-                self._place_of_large = self._place
+                self._put(kept, has_new=True)
                 self._owed |= frozenset(self._others()).difference(members)
             self._wait_until(self._have_joiners_loaded)
         elif round_ > 0 and (own in members or (self.lacks_large and self._is_served(is_last))):
             self._has_sat_out = True
             self._is_served(_is_whole)
-            self.begin(round_, members, trains=True)
+            with self.resting.downloads.waiting():
+                self.begin(round_, members, trains=True)
             if (own in idle or own not in members) and not self._missing:
                 # Its next loop begins without samples, and the others' objects move on meanwhile.
                 self._missing, self._lacks_large = self._keep.names, False
@@ -219,9 +219,9 @@ class KeptSync:
         self._has_sat_out = self._lacks_large = False
         self._members, self._comparisons, self._undo = frozenset(), 0, ()
         self._owed, self._late, self._previewed = frozenset(), frozenset(), None
-        self._place = self._place_of_large = self._round = 0
+        self._round = 0
         self.resting.drop_work()
-        for place in range(RESERVED_PLACES):
+        for place in self._places_for(_is_whole):
             self._attachments.clear(place)
 
     @property
@@ -284,14 +284,17 @@ class KeptSync:
         if self._missing or round_ != self._round:
             return
         kept = self.resting.for_round(round_, has_new=has_new, is_owed=is_owed)
-        if not self._captured or self._captured[-1].round != round_:
-            after_large = is_owed and kept.left_out
-            self._place = (self._place_of_large + 1 if after_large else round_) % RESERVED_PLACES
         self._captured = _with_newest(self._captured, kept)
         self._undo = _with_newest(self._undo, self._keep.for_undoing(kept))
-        self._place_of_large = self._place if has_new else self._place_of_large
-        values = kept.values() | {_IS_WHOLE: has_new or not kept.left_out}
-        self._attachments.put(self._place, values, kept.data)
+        if not (has_new or is_owed):
+            self._attachments.clear(self._place_of_large)
+        self._put(kept, has_new=has_new)
+
+    def _put(self, kept: KeptSnapshot, *, has_new: bool) -> None:
+        values, also_at = kept.values() | {_IS_WHOLE: has_new or not kept.left_out}, []
+        if has_new and self._keep.has_large:
+            values[STAYS_AT], also_at = self._place_of_large, [self._place_of_large]
+        self._attachments.put(self._round % RESERVED_PLACES, values, kept.data, also_at)
 
     def _check_return(self, round_: int) -> None:
         """Reports an island that has got the job's model, and only older objects."""
@@ -319,8 +322,24 @@ class KeptSync:
         has run. It serves another one then."""
         return self._session.script.is_past(_place_in(values["objects"]))
 
+    def _ask_job(self, round_: int, *, trains: bool) -> None:
+        """Loads all objects if this island trains and they arrive in time, or else the small."""
+        if trains:
+            with contextlib.suppress(OnItsWay):
+                return self._load_from_job(round_)
+        if (served := self._agreed(partial(self._newest, _can_be_previewed))) is not None:
+            self._preview(served)
+            self._has_sat_out |= trains
+            self._lacks_large |= trains
+            return None
+        with self.resting.downloads.waiting():  # Nothing else tells the script where the job is.
+            if trains:
+                return self._load_from_job(round_)
+            return self._preview(self._agreed(self._newest))
+
     def _load_from_job(self, round_: int) -> None:
-        """Loads all objects, unless a member has large ones that it does not serve yet."""
+        """Loads all objects, unless a member has large ones that it does not serve yet. Raises
+        OnItsWay."""
         kept = whole = self._agreed(lambda: self._wait_for(round_) or self._newest())
         if kept is not None and kept.left_out:
             # A late joiner has skipped the round that has them.
@@ -336,6 +355,13 @@ class KeptSync:
             load, island = self._keep.load, self._session.island
             if whole is not None and whole is not kept:
                 self._session.sibling.once(partial(load, whole, island, kept.left_out))
+                older = [name for name in kept.left_out if name not in whole.left_out]
+                if older and whole.round < round_ and not self._session.shard:
+                    logger.warning(
+                        "keep: round %d begins with these objects as they were in round %d, "
+                        "because the job has trained on while they travelled: %s",
+                        *(round_, whole.round, named(older) or _UNNAMED),
+                    )
             # Its source has left between two loops, and this script has run the code there.
             place = _place_in(kept.objects)
             if not (place == self._previewed and self._session.script.is_past(place)):
@@ -352,32 +378,35 @@ class KeptSync:
         self._attachments.clear(0)
 
     def _agreed(self, find: Callable[[], KeptSnapshot | None]) -> KeptSnapshot | None:
-        """Finds a snapshot that has the same origin and round in all processes of this island."""
+        """Finds a snapshot that has the same origin and round in all processes of this island.
+        Raises OnItsWay in all of them, if it does in one."""
         for _ in range(_MAX_ATTEMPTS):
-            if self._processes_agree(kept := self.resting.added_to(find())):
+            try:
+                kept = self.resting.added_to(find())
+            except OnItsWay:
+                self._compare(_ON_ITS_WAY)
+                raise
+            if _ON_ITS_WAY in (origins := self._compare(_origin_of(kept))):
+                raise OnItsWay
+            if len(origins) == 1:
                 return kept and self.resting.slices.joined(kept)
         logger.warning(
             "keep: this island's processes could not all fetch the state of the same other island"
         )
         return None
 
-    def _processes_agree(self, kept: KeptSnapshot | None) -> bool:
+    def _compare(self, origin: int) -> set[int]:
+        """Returns what the island's processes have given."""
         if self._session.shards == 1:
-            return True
+            return {origin}
         self._comparisons += 1
-        origin = (
-            None
-            if kept is None
-            else [kept.island, kept.round, kept.left_out, str(_place_in(kept.objects))]
-        )
-        digest = hashlib.sha256(json.dumps(origin).encode()).digest()
-        digests = self._session.gather_in_island(
-            int.from_bytes(digest[:7], "little"),
+        origins = self._session.gather_in_island(
+            origin,
             tag=self._comparisons,
             channel=_CHANNEL,
             timeout_s=Patience(_UNSERVED_TIMEOUT_S + 2 * self._session.settings.op_timeout_s),
         )
-        return len(set(digests)) == 1
+        return set(origins)
 
     def _wait_for(self, round_: int) -> KeptSnapshot | None:
         """Waits for a member's snapshot of this round or a later one. Returns None on timeout, or
@@ -394,9 +423,9 @@ class KeptSync:
             return values["round"] >= round_ and not self._is_outdated(values)
 
         while others := self._others():
-            # Processes that take the first answer would often have to fetch a whole model again.
-            prefers = self._session.shards > 1 and self._keep.too_large
-            is_early = prefers and activity.data_clock() < began + _UNSERVED_TIMEOUT_S / 2
+            # After taking the first answer, it would often have to fetch a whole model again.
+            waited_s = activity.data_clock() - began
+            is_early = self._keep.too_large and waited_s < _UNSERVED_TIMEOUT_S / 2
             for holder in (is_early and [x for x in others if x not in self._late][:1]) or others:
                 wanted = partial(is_wanted, holder)
                 expected, other = round_ % RESERVED_PLACES, (round_ + 1) % RESERVED_PLACES
@@ -436,7 +465,7 @@ class KeptSync:
     def _serves(self, peer: PeerId, wanted: Wanted) -> bool:
         """Returns whether a member has such a snapshot. It fetches no data."""
         seen: list[dict[str, Any]] = []
-        for place in range(RESERVED_PLACES):
+        for place in self._places_for(wanted):
             self._fetch(peer, place, seen.append)
         return any(map(wanted, seen))
 
@@ -446,28 +475,31 @@ class KeptSync:
         """Returns the latest snapshot of the oldest member that serves the job's."""
         for holder in holders or self._others():
             fetched = [
-                self._fetch(holder, place, wanted or _is_own) for place in range(RESERVED_PLACES)
+                self._fetch(holder, at, wanted or _is_own) for at in self._places_for(wanted)
             ]
             available = [kept for kept in fetched if kept is not None]
             if available:
                 return max(available, key=lambda kept: kept.round)
         return None
 
+    def _places_for(self, wanted: Wanted | None) -> list[int]:
+        return [*range(RESERVED_PLACES), *[self._place_of_large] * (wanted is _is_whole)]
+
     def _others(self) -> list[PeerId]:
         own_id = self._session.peer_id
         return [peer for peer in self._session.view.ids if peer != own_id]
 
     def _fetch(self, holder: PeerId, place: int, wanted: Wanted) -> KeptSnapshot | None:
-        fetched = fetch_attachment(
-            self._session.collectives,
-            holder,
-            after=self._state_buffers,
-            place=place,
-            wanted=lambda values: bool(wanted(values)),
-            most_bytes=self._keep.most_bytes,
-            end=self._session.collectives.activity.clock() + self._session.settings.op_timeout_s,
-        )
-        return None if fetched is None else snapshot_from(*fetched)
+        return self.resting.downloads.fetch(holder, place, wanted)
+
+
+def _origin_of(kept: KeptSnapshot | None) -> int:
+    origin = kept and [kept.island, kept.round, kept.left_out, str(_place_in(kept.objects))]
+    return int.from_bytes(hashlib.sha256(json.dumps(origin).encode()).digest()[:7], "little")
+
+
+def _can_be_previewed(values: dict[str, Any]) -> bool:
+    return _is_own(values) and is_quick(values) and not values.get("resting")
 
 
 def _is_small(values: Mapping[str, Any]) -> bool:

@@ -152,7 +152,7 @@ class OwnState:
         self._objects_memory, self._slice_memory = (ReusableBuffer(budget) for _ in range(2))
         self._allocate: Allocator = in_memory
         if budget is not None:
-            self._allocate = partial(budget.zeros, prefers_memory=True)
+            self._allocate = partial(budget.zeros, is_awaited=True)
         self._receiving: KeptSnapshot | None = None
         self._model_part: tuple[weakref.ref[KeptSnapshot], str, dict[str, Any]] | None = None
         self.is_of_mid_round = False
@@ -318,13 +318,15 @@ class OwnState:
                 load_numbers(group, numbers)
 
     def _joined(self, kept: KeptSnapshot) -> KeptSnapshot:
-        """Loads a sliced optimizer, and returns the other objects whole."""
-        kept = kept if self._slices is None else self._slices.joined(kept)
-        if self._divided is not None and self._loads_slices and self._reads_slices:
-            try:
+        """Loads a sliced optimizer, and returns the other objects whole. The host never has to
+        hold both."""
+        try:
+            if self._divided is not None and self._loads_slices and self._reads_slices:
                 self._divided.load(only_joins=not self._is_first)
-            except ValueError as error:
-                raise MismatchError(str(error)) from None
+        except ValueError as error:
+            raise MismatchError(str(error)) from None
+        finally:  # The other processes wait for this one's slices.
+            kept = kept if self._slices is None else self._slices.joined(kept)
         return kept
 
     def _buffers(self) -> Iterable[tuple[str, torch.Tensor]]:

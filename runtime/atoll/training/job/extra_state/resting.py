@@ -1,6 +1,6 @@
 """Gets the largest kept objects to a joiner while the members train, if they are at rest.
 
-The members wait while a joiner fetches the objects of its first round. A reference model or a
+A joiner cannot train before it has the objects of its first round. A reference model or a
 teacher is the same for many rounds, so they serve it by itself as soon as a joiner appears, and the
 round's snapshot has only its digest. A joiner that has this value already fetches nothing.
 
@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.control.membership.messages import TRANSFERRING
 from atoll.errors import AtollError
-from atoll.training.job.extra_state.kept import KeptSnapshot, snapshot_from
+from atoll.training.job.extra_state.kept import KeptSnapshot
 from atoll.training.job.extra_state.kept_slices import digest_of
-from atoll.transport.state.attachments import fetch_attachment
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -26,6 +25,7 @@ if TYPE_CHECKING:
     from atoll.control.membership.messages import PeerId
     from atoll.session.host import MethodHost
     from atoll.training.job.extra_state.kept import KeptObjects
+    from atoll.training.job.extra_state.kept_downloads import KeptDownloads
     from atoll.training.job.extra_state.kept_slices import KeptSlices
     from atoll.transport.state.attachments import AttachmentPublisher
     from atoll.transport.state.budget import HostBudget
@@ -48,13 +48,14 @@ class RestingObjects:
         keep: KeptObjects,
         slices: KeptSlices,
         budget: HostBudget,
+        downloads: KeptDownloads,
         *,
-        after: int,
         place: int,
     ) -> None:
-        """`after` is the number of the shared state's buffers, and `place` this attachment's."""
+        """`place` is the number of this attachment."""
         self._session, self._attachments, self._keep = session, beside, keep
-        self.slices, self._budget, self._after, self._place = slices, budget, after, place
+        self.slices, self._budget, self._place = slices, budget, place
+        self.downloads = downloads
         self._digests: dict[str, str] = {}  # as the round began
         self._resting: dict[str, str] = {}  # those that were the same a round before
         self._served: dict[str, str] | None = None
@@ -76,6 +77,7 @@ class RestingObjects:
             n: one for n, one in before.items() & self._digests.items() if n in too_large
         }
         self.slices.compare(self._digests)
+        self.downloads.clear()
         self._own, self._fetched, self._early_tries, self._has_waited = (
             None,
             None,
@@ -109,7 +111,8 @@ class RestingObjects:
     def for_round(self, round_: int, *, has_new: bool, is_owed: bool) -> KeptSnapshot:
         """Returns the snapshot to serve in a round. It has the large objects, or the digests of
         those at rest, if the job `has_new` members."""
-        resting = self._serve(is_wanted=has_new or is_owed)
+        # A new member may still be fetching what is served.
+        resting = {} if is_owed and not has_new else self._serve(is_wanted=has_new)
         if not has_new:
             return self.capture(round_, large=False)
         kept = self.capture(round_, large=True, but=resting)
@@ -142,10 +145,11 @@ class RestingObjects:
         self._digests, self._resting, self._served, self._unjoined = {}, {}, None, None
         self._attachments.clear(self._place)
         self.slices.drop_work()
+        self.downloads.clear()
 
     # --- as a joiner ------------------------------------------------------------------------------
 
-    def fetch_early(self, holders: Sequence[PeerId], end: float) -> None:
+    def fetch_early(self, holders: Sequence[PeerId]) -> None:
         """Fetches what a holder serves and this peer lacks. The first call waits for an offer."""
         if not (self._keep.too_large and self._early_tries and holders):
             return
@@ -158,25 +162,23 @@ class RestingObjects:
             offers.append(values.get("resting", {}))
             return bool(self._lacking(offers[-1]))
 
-        while not self._fetch(min(holders), is_wanted, end):
-            if offers or activity.data_clock() >= end_s:
-                return
-            activity.waited()
-            time.sleep(_POLL_INTERVAL_S)
+        with self.downloads.waiting():
+            while not self._fetch(min(holders), is_wanted):
+                if offers or activity.data_clock() >= end_s:
+                    return
+                activity.waited()
+                time.sleep(_POLL_INTERVAL_S)
         self._early_tries -= 1
 
     def added_to(self, kept: KeptSnapshot | None) -> KeptSnapshot | None:
         """Moves the objects of `kept.resting` to its `objects`, or to `left_out` if they cannot be
-        had. Only those stay that this peer need not load."""
+        had. Only those stay that this peer need not load. Raises OnItsWay."""
         if kept is None or not kept.resting:
             return kept
         session, self._own = self._session, None  # Its script may have run since.
         source = next((one.id for one in session.view.members if one.island == kept.island), None)
         if (lacking := self._lacking(kept.resting)) and source is not None:
-            end = session.collectives.activity.clock() + session.settings.op_timeout_s
-            self._fetch(
-                source, lambda values: bool(lacking & values.get("resting", {}).items()), end
-            )
+            self._fetch(source, lambda values: bool(lacking & values.get("resting", {}).items()))
         same = dict(kept.resting.items() & self._own_digests().items())
         objects, apart = dict(kept.objects), dict(kept.apart)
         if (fetched := self._fetched) is not None:
@@ -206,18 +208,9 @@ class RestingObjects:
             self._own = self._look(None)
         return self._own
 
-    def _fetch(self, holder: PeerId, is_wanted: Any, end: float) -> bool:
-        fetched = fetch_attachment(
-            self._session.collectives,
-            holder,
-            after=self._after,
-            place=self._place,
-            wanted=is_wanted,
-            most_bytes=self._keep.most_bytes,
-            end=end,
-        )
-        if fetched is not None:
-            self._fetched = snapshot_from(*fetched)
+    def _fetch(self, holder: PeerId, is_wanted: Any) -> bool:
+        fetched = self.downloads.fetch(holder, self._place, is_wanted)
+        self._fetched = fetched or self._fetched
         return fetched is not None
 
     def _look(self, names: Collection[str] | None) -> dict[str, str]:

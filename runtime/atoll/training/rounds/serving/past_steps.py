@@ -209,14 +209,24 @@ class PastSteps:
                 self._attachments.set(LIST_PLACE, *self._list())
         self._packer.submit(on_this_device(pack)).add_done_callback(Future.result)  # logs a failure
 
+    def skip(self, fragment: int) -> None:
+        """Notes that a fragment has taken a step that is not recorded."""
+        if self._steps or self._packing:
+            self._packer.submit(self._drop, fragment)
+
+    def _drop(self, fragment: int) -> None:
+        """Frees a fragment's steps, which no longer lead to its present state."""
+        with self._lock:
+            for place in [at for at, (step, _) in self._steps.items() if step.fragment == fragment]:
+                del self._steps[place], self._data[place]
+                self._attachments.clear(place)
+            self._put_list()
+
     def _serve(self, step: ListedStep, parts: list[torch.Tensor]) -> None:
         import torch
 
         if (data := self._budget.spare_zeros(sum(map(len, parts)))) is None:
-            with self._lock:  # No joiner can use the earlier steps without this one.
-                for place in self._steps:
-                    self._attachments.clear(place)
-                self._steps, self._data = {}, {}
+            self._drop(step.fragment)
             return
         torch.cat(parts, out=data)
         self._attachments.set(place_of(step.op_index), {}, data)  # It hashes, so is not locked.

@@ -75,7 +75,10 @@ class Replays:
         self, staged: Staged, exchanged: Exchanged, replaced: tuple[TensorEntry, ...]
     ) -> None:
         """Keeps the result of the op that has just replaced this version of its fragment."""
-        if self._past is None or exchanged.result is None or not replaced:
+        if self._past is None or not replaced:
+            return
+        if exchanged.result is None:
+            self._past.skip(staged.fragment)
             return
         shared = self._shared
         self._past.record(

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
+from atoll.control.membership.messages import SAVING
 from atoll.model import remote
 from atoll.model.export.description import Description
 from atoll.model.remote import REMOTES
@@ -200,13 +201,14 @@ class SavedRounds(SavedState):
                     "copied in every round, and are stored with its steps so far: %s",
                     *(round_, ", ".join(self.kept.too_large)),
                 )
-        own = self._own.snapshot_in_mid_round(
-            kept,
-            round_=round_,
-            op_number=op_number,
-            island=self._session.island,
-            has_method=with_work or len(self._layout.fragments) == 1,
-        )
+        with self._session.activity.working(SAVING):
+            own = self._own.snapshot_in_mid_round(
+                kept,
+                round_=round_,
+                op_number=op_number,
+                island=self._session.island,
+                has_method=with_work or len(self._layout.fragments) == 1,
+            )
         return self.open_round.marked(own)
 
     def snapshot(self, kept: KeptSnapshot | None = None) -> Snapshot:
@@ -370,8 +372,10 @@ class SavedRounds(SavedState):
         if before is not None and self.open_round.can_be_saved:
             own = partial(self._own_in_mid_round, before, round_, op_number, with_work=True)
             return self.open_round.added_to(own)
-        island = self._session.island
-        whole = self._own.snapshot(round_=round_, op_number=op_number, island=island, before=before)
+        with self._session.activity.working(SAVING):  # A joiner may wait for this island.
+            whole = self._own.snapshot(
+                round_=round_, op_number=op_number, island=self._session.island, before=before
+            )
         return self.open_round.marked(whole, lacks_work=before is not None)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:

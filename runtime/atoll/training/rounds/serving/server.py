@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.model import shapes
 from atoll.training.job.extra_state.inner_settings import check_inner
+from atoll.training.job.extra_state.kept_downloads import KeptDownloads
 from atoll.training.job.extra_state.kept_slices import KeptSlices
 from atoll.training.job.extra_state.kept_sync import KeptSync
 from atoll.training.job.extra_state.resting import RestingObjects
+from atoll.training.rounds.exchange_thread import Background, RightOfWay
 from atoll.training.rounds.serving.any_theta import AnyTheta, has_trained
 from atoll.training.rounds.serving.joining.draft import Draft, Replayable
 from atoll.training.rounds.serving.joining.one_version import OneVersion
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
     from atoll.control.membership.messages import PeerId
     from atoll.control.progress.settings import Settings
     from atoll.training.job.extra_state.kept import KeptObjects, KeptSnapshot
-    from atoll.training.rounds.exchange_thread import RightOfWay
     from atoll.training.rounds.ops import Exchanged, Staged
     from atoll.training.rounds.outer_step import OuterStep
     from atoll.training.rounds.serving.joining.sweep import ReadCheckpoint
@@ -85,10 +86,14 @@ class StateServer:
         if kept is not None:
             after = 1 + self._state.buffers
             session, beside, budget = self._session, self._attachments, self.replays.budget
-            resting = RestingObjects(
-                session, beside, kept, self.kept_slices, budget, after=after, place=FREE_PLACE
+            start = Background("atoll-kept").start
+            downloads = KeptDownloads(
+                session, budget, start, after=after, most_bytes=kept.most_bytes
             )
-            self.kept_sync = KeptSync(session, beside, kept, after=after, resting=resting)
+            resting = RestingObjects(
+                session, beside, kept, self.kept_slices, budget, downloads, place=FREE_PLACE
+            )
+            self.kept_sync = KeptSync(session, beside, kept, resting=resting, place=FREE_PLACE + 1)
 
     def watch_joiners(self) -> None:
         """Call it after every step."""
@@ -193,7 +198,7 @@ class StateServer:
         """Starts from the state that was inherited or fetched before, if there is one."""
         self._check(manifest)
         if self.kept_sync is not None and not self._session.view.epoch:
-            self.kept_sync.resting.fetch_early(holders, end)
+            self.kept_sync.resting.fetch_early(holders)
             self.kept_sync.before_state(holders, manifest.values["round"])
         if not self.replays.is_enabled:
             self._state.adopt_inherited()
