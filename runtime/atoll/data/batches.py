@@ -41,6 +41,8 @@ class RoundMethod(Protocol):
     @property
     def sync_every(self) -> int: ...
     @property
+    def steps_taken(self) -> int: ...
+    @property
     def running(self) -> int:
         """The island's current round. Exchanges of the previous round may still be in flight."""
 
@@ -105,7 +107,7 @@ class Cursor:
         """Whether that iterator has run to its end, and no other has yielded a batch since."""
         self.drawn = 0
         """The number of batches yielded from the current share."""
-        self._turn = -1
+        self._turn, self._steps_before = -1, 0
         self.passes = 0
         """The passes that the script's loops have asked for so far."""
         self._warned = False
@@ -121,16 +123,17 @@ class Cursor:
         """Whether this process has yet to begin a share."""
         return self._turn < 0
 
-    def begin(self, turn: int) -> None:
+    def begin(self, turn: int, steps_taken: int) -> None:
         """Resets the position if `turn` starts a new share; otherwise keeps it."""
         self.is_at_limit = False
         if turn != self._turn:
-            self._turn, self.drawn = turn, 0
+            self._turn, self.drawn, self._steps_before = turn, 0, steps_taken
             self.tokens.begin()
 
-    def warn_missed_steps(self) -> None:
-        """Warns once that a share ran out of batches while the method still expected steps."""
-        if not self._warned:
+    def warn_missed_steps(self, steps_taken: int, due: int) -> None:
+        """Warns once that a share ran out of batches before its steps were taken. A round also
+        stays open if the script has caught the error of its exchange."""
+        if steps_taken - self._steps_before < due and not self._warned:
             self._warned = True
             logger.warning(
                 "outer.step() was called less often than session.batches gave data for, so that a "
@@ -445,7 +448,7 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
     cut = [batch for step in steps for batch in _batches_of(step, count, rank, group)]
     batches, own = [whole for whole, _ in cut], [mine for _, mine in cut]
     is_in_pass = cursor.is_new and not ledgers.at_start(method.ledger)
-    cursor.begin(turn)
+    cursor.begin(turn, method.steps_taken)
     cursor.drawn = max(cursor.drawn, count * sum(end <= method.resumed.samples for _, end in steps))
     method.begin_share(len(steps))
     remaining, own = batches[cursor.drawn :], own[cursor.drawn :]
@@ -481,8 +484,7 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
         if method.turn != turn:
             return
     if method.turn == turn:
-        if steps:
-            cursor.warn_missed_steps()
+        cursor.warn_missed_steps(method.steps_taken, len(steps))
         method.end_round()
 
 

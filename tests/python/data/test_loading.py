@@ -52,7 +52,7 @@ class Rounds:
         self.drawn: list[int] = []
         self.used: list[ledgers.Share] = []
         self._early = early or {}
-        self._steps = self._samples = 0
+        self.steps_taken = self._steps = self._samples = 0
 
     @property
     def turn(self) -> int:
@@ -79,6 +79,7 @@ class Rounds:
 
     def step(self) -> None:
         self._steps += 1
+        self.steps_taken += 1
         if self._steps == self._early.get(self.running):
             self.end_round()
 

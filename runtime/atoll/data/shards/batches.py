@@ -146,7 +146,7 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
     if not all(cursor.gather(Topic.SHARE, method.has_share)):
         method.end_round()
         return
-    cursor.begin(turn)
+    cursor.begin(turn, method.steps_taken)
     reader.begin(turn, source.peer(), method.stream.sources[own], method.round)
     reader.most_steps = steps
     method.begin_share(steps)
@@ -172,5 +172,5 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
                 return
     if method.turn == turn:
         if reader.steps >= steps:
-            cursor.warn_missed_steps()
+            cursor.warn_missed_steps(method.steps_taken, steps)
         method.end_round()
