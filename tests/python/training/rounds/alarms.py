@@ -60,6 +60,8 @@ class Alarms:
     def _has_cause(self, island: str, text: str) -> bool:
         history, options = self._history, self._history.options
         has_lost = self._has({"lost_coordinator", "reboot"})
+        is_slower = len({*history.speeds}) > 1 or self._has({"straggler"})
+        is_slower |= self._was_cut_off(island)
         site = re.match(r"site (\w+) is away", text)
         causes = {
             "no coordinator answers|waiting for the coordinator": has_lost
@@ -76,7 +78,7 @@ class Alarms:
             and self._was_lost(island),
             # MuLoCo's default is its paper's, which has no overlap.
             "likely to diverge": history.method == "MuLoCo" and "overlap" in options,
-            "late for . of the last": "quorum" in options,
+            "late for . of the last": "quorum" in options and is_slower,
             # `invariants` checks that no member had the objects.
             "^keep: .*average|no other island has supplied": any(map(self._was_lost, "abc")),
         }

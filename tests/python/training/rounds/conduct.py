@@ -31,7 +31,7 @@ class Conduct:
         rounds = self._rounds = outer.rounds
         self._ops, self._buffers = rounds.session.collectives, {}
         self._steps = self._absorbed = self._steps_reported = self._steps_in_vain = 0
-        self._is_founder = rounds.has_share
+        self._is_founder, self._idle_rounds = rounds.has_share, 0
         self._is_fresh = rounds.shared.progress_state.done.steps and not outer.inner.state
         self._is_auto = history.method == "Auto" and type(rounds.schedule) is Overlapped
         self._arrived, self._arrived_before = set(), set()  # ops with a result
@@ -51,7 +51,7 @@ class Conduct:
     # --- the script's loop ------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        self._steps += 1
+        self._steps, self._idle_rounds = self._steps + 1, 0
         rounds, state, require = self._rounds, self._rounds.shared.state, self._require
         is_free = rounds.ops.right_of_way._is_free.is_set()
         is_free &= not rounds.in_flight or rounds.in_flight[0].staged.is_oldest.is_set()
@@ -78,7 +78,8 @@ class Conduct:
         is_expelled = rounds.session._client.membership().exiled is not None
         self._steps_in_vain = (self._steps_in_vain + 1) * is_expelled
         require(self._steps_in_vain <= 2, "on schedule", "an expelled island trains on")
-        require(not rounds.data_epoch, "each sample once", "a pass has ended with samples left")
+        is_early = rounds.data_epoch and "private" in self._history.options
+        require(not is_early, "each sample once", "a pass has ended with samples left")
         self._check_calm()
         if rounds.schedule.counts_partial_rounds and rounds.in_flight:
             is_left = rounds.in_flight[0].staged.index in self._arrived_before
@@ -101,8 +102,14 @@ class Conduct:
             shared, model = self._outer.named_outer_parameters(), self._rounds.script.model
             is_sent = all(torch.equal(one, shared[name]) for name, one in model.named_parameters())
             self._require(is_sent, "work arrives", "the run ends with another model than theta")
+            done, due = self._outer.progress.steps, self._history.steps
+            self._require(not due or done <= due, "on schedule", f"the run has {done} steps")
             is_on_time = self._history.steps or self._outer.round == self._history.rounds
             self._require(is_on_time, "on schedule", f"the run has {self._outer.round} rounds")
+
+    def after_error(self) -> None:
+        left = self._rounds.session._collectives._handles
+        self._require(not left, "nothing left", f"{left} are held after an error")
 
     def after_session(self) -> None:
         ops = self._ops
@@ -176,6 +183,8 @@ class Conduct:
         self._is_waiting |= self._is_in_call and not rounds.in_flight[0].flight.done()
         exchanged = absorb(**options)
         self._absorbed += 1
+        self._idle_rounds += not (staged.fragment or staged.late)
+        require(self._idle_rounds <= _CALM_ROUNDS + 2, "work arrives", "an island gets no samples")
         if staged.report is not None and staged.report.work.steps and staged.weight > 0:
             has_grown = rounds.shared.progress_state.done.steps > before
             require(has_grown, "true reports", f"op {staged.index} has added no step")
@@ -197,7 +206,10 @@ class Conduct:
 
     def _drop_work(self, drop) -> None:
         drop()
+        self._idle_rounds = 0
         self._is_founder, self._arrived, self._arrived_before = False, set(), set()
+        is_stale = self._rounds.shared.is_model_stale
+        self._require(not is_stale, "work arrives", "a checkpoint would leave its optimizer out")
         served = self._rounds.session.engine._served
         self._require(not served, "few copies", "an outdated state is still served")
 

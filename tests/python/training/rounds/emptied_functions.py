@@ -57,15 +57,16 @@ FILES = """
 script's objects and the stored rounds."""
 
 _WITH_MISHAPS = range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS))
-OF_AUTO = [*_WITH_MISHAPS[:: len(METHODS)], *range(0, 116, len(METHODS))]
-"""These seeds are traced. The methods take turns, and `Auto` is the first."""
-_OF_OTHERS = [seed for seed in (*range(16), *_WITH_MISHAPS[7:104:8]) if seed not in OF_AUTO]
+_SEEDS = [*_WITH_MISHAPS[:: len(METHODS)], *range(0, 116, len(METHODS)), *range(16)]
+_SEEDS += [*_WITH_MISHAPS[2:112:8], *_WITH_MISHAPS[7:64:8]]
+"""The methods take turns: `Auto` is the first, `DiLoCo` the third, `StreamingDiLoCo` the last."""
+OF_AUTO = [seed for seed in dict.fromkeys(_SEEDS) if drawn(seed).method == "Auto"]
 HISTORIES = {
-    **{f"rounds {seed}": partial(run, drawn(seed)) for seed in (*OF_AUTO, *_OF_OTHERS)},
+    **{f"rounds {seed}": partial(run, drawn(seed)) for seed in _SEEDS},
     **{f"restarts {seed}": partial(restart_seeds.run, seed) for seed in range(0, 64, 4)},
     **{
         f"membership {at}": lambda at=at: [*map(simulate, range(at, at + 10))]
-        for at in range(0, 100, 10)
+        for at in range(0, 130, 10)
     },
 }
 

@@ -37,7 +37,7 @@ class Model(torch.nn.Module):
         for block in self.blocks:
             block.weight = torch.nn.Parameter(torch.randn(width, width, generator=generator))
         if width > 24:  # Its last fragment has a small tensor too.
-            block.scale = torch.nn.Parameter(torch.ones(16))
+            block.scale = torch.nn.Parameter(torch.linspace(0.5, 1.5, 16))
 
 
 class Tag(torch.nn.Module):
@@ -88,19 +88,29 @@ def train(job, island: str, settings: dict, number: int) -> None:
         job.watch(outer, Model(history.width))
         habit.after_method(model)
         compute, wait = partial(_compute, job, island, outer), partial(job.wait, island, outer)
+        step = partial(_step, job, island, outer)
         for batch in session.batches(data, batch_size=2, collate=sum, private=is_private, **limits):
             loss = compute(model, batch)
             schedule.step()
             inner.param_groups[0]["lr"] = habit.lr or inner.param_groups[0]["lr"]
             average.update(outer.running)
             wait()
-            outer.step(loss)
+            step(loss)
             habit.after_step(model)
             if history.steps and _is_past(outer, history.rounds):
                 outer.finish()
                 break
         job.finished(island)
     checks.conduct[island].after_session()
+
+
+def _step(job, island: str, outer, loss: float) -> None:
+    try:
+        outer.step(loss)
+    except atoll.errors.DeadlineExceeded:
+        if island not in job.tries_again:
+            raise
+        job.tries_again.remove(island)
 
 
 def _is_past(outer, rounds: int) -> bool:

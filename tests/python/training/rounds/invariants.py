@@ -90,9 +90,9 @@ class Invariants(logging.Handler):
             defaultdict(list),
             [],
         )  # (view, round) that the job has begun from
-        self._restarts, self._reported, self._has_resumed, self._lead = [], 0, False, 0
-        self._own_lr = {}
-        self._lacks_peaks = {0}
+        self._restarts, self._reported = [], 0
+        self._own_lr = {}  # what an island's loop sets against its schedule
+        self._lacks_peaks = {0}  # the rounds before the outlier guard has seen every fragment
         self._origins = set()  # of the kept objects that the job has begun with
         self._gave_up = {}  # the round for which an island has found none to copy
         self._warned_of = set()  # the rounds that begin with fresh or earlier objects
@@ -178,10 +178,8 @@ class Invariants(logging.Handler):
     def watch_method(self, outer, first_model, *, step_s: float, on_entered) -> None:
         rounds, island = outer.rounds, outer.rounds.session.island
         self._arithmetic.watch(rounds, first_model)
-        self.methods[island], self.conduct[island] = (
-            outer,
-            Conduct(outer, self._history, step_s, self._require),
-        )
+        self.methods[island] = outer
+        self.conduct[island] = Conduct(outer, self._history, step_s, self._require)
         is_pairwise = self._history.method == "NoLoCo" and "codec" not in self._history.options
         self._require(is_pairwise or rounds.has_ledger, "each sample once", "there is no ledger")
         absorb, on_joined = rounds.absorb, rounds.schedule.on_joined
@@ -217,6 +215,9 @@ class Invariants(logging.Handler):
         assert ("view", Departure.FINISHED) in self.events, "no false alarm: no view is the end"
         causes = self._host.machine.status(0).view_changes.keys()
         assert causes <= {*CAUSES}, f"true reports: the views are counted as {causes}"
+
+    def average_of(self, island: str):
+        return self._kept[island][1]
 
     def is_in(self, island: str) -> bool:
         if island not in self.methods or island in self._host.network.cut_off:
@@ -268,19 +269,13 @@ class Invariants(logging.Handler):
         self.round = shared.round
         self._first_steps.clear()
         self._trained.clear()
-        self._has_resumed |= shared.beginning is not None
-        self.alarms.has_resumed, self.alarms.beginnings = (
-            self._has_resumed,
-            len(self._beginnings) + 1,
-        )
+        self.alarms.has_resumed |= shared.beginning is not None
+        self.alarms.beginnings += 1
         if shared.beginning is not None and shared.beginning.round == shared.round:
             text = f"restored round {shared.round}"
             self._require(any(text in one for one in self._said), "stored", f"nobody has {text}")
-            self._require(
-                all(shared.peaks) or shared.round in self._lacks_peaks,
-                "stored",
-                "the outlier guard has forgotten the norms",
-            )
+            has_peaks = all(shared.peaks) or shared.round in self._lacks_peaks
+            self._require(has_peaks, "stored", "the outlier guard has forgotten the norms")
         self._beginnings.append((shared.session.view.epoch, shared.round))
         if to is not None:
             self._require(shared.round == to, "nothing undone", f"round {shared.round}, not {to}")
@@ -319,7 +314,7 @@ class Invariants(logging.Handler):
 
     def _check_fresh(self, island: str, warning: str) -> None:
         """Objects may be fresh or old only if all that had the job's are dead or cut off."""
-        average, round_ = self._kept[island][1], re.search(r"round (\d+)", warning)
+        average, round_ = self.average_of(island), re.search(r"round (\d+)", warning)
         self._gave_up[island] = round_ = int(round_[1]) if round_ else self.round
         others = (name for name in self.methods if self._gave_up.get(name) != round_)
         holders = [name for name in others if self.is_in(name) and self._has_the_jobs(name)]
@@ -330,10 +325,10 @@ class Invariants(logging.Handler):
 
     def _has_the_jobs(self, island: str) -> bool:
         is_loaded = not self.methods[island].kept_sync.is_missing
-        return is_loaded and self._kept[island][1].origin in self._origins
+        return is_loaded and self.average_of(island).origin in self._origins
 
     def _check_origin(self, island: str) -> None:
-        average = self._kept[island][1]
+        average = self.average_of(island)
         if not self.methods[island].running:
             self._origins.add(average.origin)
         text = f"{island} has a fresh average, without a warning"
@@ -363,13 +358,10 @@ class Invariants(logging.Handler):
         if is_first and have_trained and rounds.running not in self._warned_of:
             text = f"{island} trains round {rounds.running} with an average of {average.rounds}"
             self._require(average.rounds >= rounds.running, "kept objects", text)
-        # A checkpoint is taken when its round's last result arrives, some steps into the next.
-        lead = getattr(rounds.schedule, "delay_steps", rounds.schedule.overlaps * rounds.sync_every)
-        self._lead = max(self._lead, lead)
         # After a short share, a joiner's own count lags behind the objects that it has copied.
         in_round, running = rounds.tally.steps_in_round, rounds.running
         self._first_steps[running] = max(self._first_steps[running], steps - in_round)
-        most = self._first_steps[running] + in_round + self._lead * self._has_resumed
+        most = self._first_steps[running] + in_round
         text = f"{island}'s schedule and average are at steps {counts}, and the job at {steps}"
         self._require(max(counts) <= most, "kept objects", text)
 

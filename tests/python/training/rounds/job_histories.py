@@ -108,6 +108,8 @@ class History:
     steps: int = 0
     """The run's planned length. With one, the script breaks out of its loop after `rounds`."""
     settings: dict = field(default_factory=dict)
+    coordinator: dict = field(default_factory=dict)
+    """Further settings of the islands, and options of the coordinator."""
     seed: int = 0
 
 
@@ -170,11 +172,11 @@ class Job(Mishaps):
             delay_s=history.delay_s,
             lag_s=history.lag_s,
             min_islands=history.founders,
-            **_COORDINATOR,
+            **_COORDINATOR | history.coordinator,
         )
         self.checks = Invariants(self.host, history, folder, self.say)
         self.processes, self.starts, self._numbers = {}, Counter(), itertools.count(1)
-        self.habits, self.spoils, self.loss = {}, {}, 1.0
+        self.habits, self.spoils, self.loss, self.tries_again = {}, {}, 1.0, set()
         self._held_until_s, self._twins, self._gone, self._stalls = 0.0, set(), set(), {}
         self._errors_due = {}  # the pattern of the error that must end an island
         self._faults, self._random = [*history.faults], random.Random(history.seed)
@@ -331,6 +333,8 @@ class Job(Mishaps):
             train(self, island, settings, next(self._numbers))
         except errors.AtollError as error:
             self.say(island, "ends with", repr(error))
+            if island in self.checks.methods:
+                self.checks.conduct[island].after_error()
             due = self._errors_due.pop(island, "")
             is_explained = isinstance(error, _RESTARTS_AFTER) and self.checks.alarms.explains(error)
             if not (re.search(due, repr(error)) if due else is_explained):

@@ -15,6 +15,7 @@ import re
 import time
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import torch
 from history_script import SAMPLES, STEP_S, Habit, Model
@@ -23,6 +24,7 @@ from atoll.control.membership.events import DrainRequested
 from atoll.control.membership.messages import Register
 from atoll.control.membership.steering import Order
 from atoll.control.progress.stability import warn_if_unstable
+from atoll.control.rpc.client import ControlClient
 from atoll.storage.checkpoint.local import LocalDraft
 from atoll.training.job.operator_commands import PAUSED
 from atoll.training.rounds.serving.server import StateServer
@@ -44,10 +46,11 @@ def _in_turns(history, fault) -> dict:
     return {"options": _plain(history, fault)["options"]} if has_turns else {}
 
 
-def _plain(history, fault, **fields) -> dict:
-    """The history has no further fault and no drawn option, and its islands share one state."""
+def _plain(history, fault, also=(), **fields) -> dict:
+    """The history has no further fault and no drawn option, and its islands share one state.
+    `also` has further options."""
     options = {"Auto": {"sync_every": 5, "fragments": 2}, "NoLoCo": {"codec": "int8"}}
-    options = options.get(history.method, {})
+    options = options.get(history.method, {}) | dict(also)
     return {"faults": (fault,), "options": options, "speeds": (1.0,)} | fields
 
 
@@ -57,7 +60,12 @@ def _of_auto(history, fault, **fields) -> dict:
 
 
 def _with_quorum(history, fault) -> dict:
-    return _of_auto(history, fault, options={"sync_every": 5, "quorum": 1}, rounds=16)
+    return _of_auto(history, fault, options={"sync_every": 5, "quorum": 1}, rounds=30)
+
+
+def _with_defaults_left_out(history, fault) -> dict:
+    also = {"overlap": "delayed", "outer_lr": 0.2} if history.method == "DiLoCo" else {}
+    return _plain(history, fault, also, rounds=14, keeps_schedule=True, shares_disk=False)
 
 
 MISHAPS = {
@@ -67,20 +75,28 @@ MISHAPS = {
     "orders": _in_turns,
     "drain": _usual,
     "slow_disk": lambda *_: {"settings": {"metrics_port": 0}},
-    "misuse": partial(_plain, rounds=14, keeps_schedule=True),
-    "own_ways": partial(_plain, rounds=14, keeps_schedule=True, shares_disk=False),
-    "new_script": partial(_plain, shares_disk=True),
+    "misuse": partial(_plain, rounds=14, keeps_schedule=True, also={"private": True}),
+    "own_ways": _with_defaults_left_out,
+    "drift": lambda history, fault: _of_auto(
+        history, replace(fault, round=0), also={"codec": "int8_minmax"}
+    ),
+    "new_script": partial(_of_auto, shares_disk=True, also={"delay_steps": 1}),
     "broken_link": partial(_plain, rounds=20),
-    "stall": partial(_plain, settings={"op_timeout_s": 2.0}),
+    "absent_site": partial(
+        _plain, shares_disk=False, rounds=24, coordinator={"return_patience_s": 7.0}
+    ),
+    "stall": partial(_plain, settings={"op_timeout_s": 2.0}, rounds=20),
     "straggler": _with_quorum,
+    "handover": partial(_plain, method="DiLoCo", options={}, founders=1, delay_s=0.01, rounds=16),
     "orphan": partial(_plain, founders=1, shares_disk=True, keeps_schedule=True),
     "after_end": partial(_plain, rounds=6),
-    "slow_joiner": partial(_of_auto, width=_WIDE, founders=1, rounds=24, shares_disk=False),
+    "slow_joiner": partial(_of_auto, width=_WIDE, founders=1, rounds=30, shares_disk=False),
     "slow_return": partial(_of_auto, width=_WIDE, founders=3, rounds=16, shares_disk=True),
     "slow_island": partial(_of_auto, speeds=(1.0, 0.4), rounds=20),
     "slow_link": partial(
         _of_auto, options={"sync_every": None}, delay_s=0.1, speeds=(10.0,), steps=300, rounds=8
     ),
+    "last_steps": partial(_of_auto, also={"delay_steps": 1}, steps=33, rounds=7),
 }
 """What each changes in a drawn history, which has two founders and one further fault."""
 
@@ -103,7 +119,7 @@ _STRANGERS = {
     "eps": (Habit(adam={"eps": 1e-4}), "MismatchError.*eps"),
     "option": (Habit(options={"sync_every": -1}), "MisuseError.*sync_every"),
     "job": (Habit(settings={"job": "other"}), "CannotJoin.*other"),
-    "name": (Habit(settings={"island": "b"}), "CannotJoin.*already running"),
+    "name": (Habit(settings={"island": "b"}), "CannotJoin.*'b' is already running"),
 }
 _MISUSES = {
     "rate": (Habit(lr=50.0), "MismatchError.*learning rate to"),
@@ -142,6 +158,7 @@ class Mishaps:
         for name, (self.habits[name], self._errors_due[name]) in scripts.items():
             self._start(name)
             self._gone.add(name)
+            self._note("kill", name)
         for name in scripts:
             self._wait_until(lambda n=name: n not in self._errors_due, f"refused: not {name}")
 
@@ -155,9 +172,9 @@ class Mishaps:
 
     def _own_ways(self, fault) -> None:
         """A joiner has a learning rate and data of its own, loads weights that the job has left
-        behind, edits one, and leaves the fragments to the job."""
+        behind, edits one, and leaves some options to the job."""
         heard = self.checks.alarms.heard
-        options = {"fragments": None} if self.history.method == "Auto" else {}
+        options = dict.fromkeys(self.history.options.keys() & {"fragments", "outer_lr"})
         self.host.scheduler.patch.setattr("atoll.methods.auto.recipe.fragments_for", lambda _: 3)
         self.habits["c"] = Habit(
             settings={"own_inner": True},
@@ -175,11 +192,15 @@ class Mishaps:
         rate = self.checks.methods["c"].inner.param_groups[0]["initial_lr"]
         assert rate == 0.5, f"obeyed: c's schedule begins at {rate}"
 
+    def _drift(self, fault) -> None:
+        """This codec moves the row that the script freezes."""
+        self._hear("moved numbers of blocks.* that this island had left unchanged")
+
     def _new_script(self, fault) -> None:
         """The job resumes with another setting of the optimizer, which the checkpoint has too."""
         self._wait_until(self.checks.stored, "stored: nothing")
         self.habits |= dict.fromkeys("ab", Habit(adam={"eps": 1e-4}))
-        self.checks.alarms.faults.append(replace(fault, kind="reboot"))
+        self._note("reboot", "a")
         self.checks.alarms.expected += ["eps"]
         self._reboot(fault)
         self._hear("eps")
@@ -248,17 +269,58 @@ class Mishaps:
         network.apart, network.bytes_per_s["mute"] = set(), 1e-3
         self._refuse({"mute": (Habit(settings={"form_timeout_s": 2.0}), "timed out fetching")})
 
+    def _absent_site(self, fault) -> None:
+        """The job waits for the only site with its newest checkpoint, beyond its patience. It is
+        patient again when that site is next cut off."""
+        self._note("kill", "a", "b")
+        self._stop("b")
+        self._wait_for_rounds(5)
+        self._stop("a")
+        self._start("b")
+        self._start("c")
+        self._start("a", 8.0)
+        self._wait_until(lambda: all(map(self.checks.is_in, "abc")), "the job does not resume", 15)
+        self._wait_until(lambda: self.checks.round % 3 == 2, "no waiting: the job stands")
+        time.sleep(2 * STEP_S)
+        self._note("reset", "a")
+        self._reset(replace(fault, lasts_s=4.0))
+
     def _stall(self, fault) -> None:
-        """A script hangs for longer than the others wait. They say so, and all start again."""
+        """A script hangs for longer than the others wait. They say so, and all start again. Before
+        that, scripts with blocking rounds catch the error once, and repeat the exchange."""
+        if not self.checks.methods["a"].rounds.schedule.overlaps:
+            self.tries_again, self._stalls["b"] = {*"ab"}, 6.0
+            self._wait_until(lambda: not self.tries_again, "told: of no time-out")
+            self._start("c")
+            self._wait_until(lambda: self.checks.is_in("c"), "a joiner gets no state afterwards")
+            self._wait_for_rounds(3)
         self._stalls["b"] = 6.0
-        self._errors_due |= dict.fromkeys("ab", "timed out after 2 s in which the job made no")
+        self._note("kill", *self.processes)
+        self._errors_due |= dict.fromkeys(
+            self.processes, "timed out after 2 s in which the job made no"
+        )
         self._wait_until(lambda: "a" not in self._errors_due, "told: of no time-out")
 
     def _straggler(self, fault) -> None:
-        """A quorum goes on without a member that hangs, also a new one, and can be paused."""
-        self._stalls["b"] = 3.0
-        self._wait_for_rounds(2, 2.9)
+        """A quorum goes on without a member that hangs and is then cut off, and without a joiner
+        that is slow to begin its loop. It can be paused."""
+        self._stalls["b"] = 2.0
+        self._wait_for_rounds(2, 1.9)
+        self._note("outage", "b")
+        self.habits["c"] = Habit(after_method=lambda _: time.sleep(4.0))
+        self._outage(replace(fault, island="b"))
+        self._wait_until(lambda: all(map(self.checks.is_in, "bc")), "the joiners are not let in")
+        self._wait_for_rounds(2, 3.0)
+        self._wait_until(lambda: self.checks.methods["c"].steps_taken, "the joiner does not train")
         self._orders(fault)
+
+    def _handover(self, fault) -> None:
+        """The only member is drained as a joiner enters, and stays until that has the objects."""
+        self._start("b")
+        self._wait_until(lambda: self.checks.is_in("b"), "the joiner is not let in", every_s=0.01)
+        self._drain(fault)
+        self._wait_for_rounds(2)
+        assert self.checks.average_of("b").origin == 1, "kept objects: the large ones are fresh"
 
     def _orphan(self, fault) -> None:
         """The only member dies when a joiner has just got its state, with the small objects."""
@@ -270,7 +332,7 @@ class Mishaps:
 
         self.host.scheduler.patch.setattr(StateServer, "adopt", adopt_and_kill)
         self.checks.alarms.expected += ["continuing from this island's own weights"]
-        self.checks.alarms.faults.append(replace(fault, kind="kill"))
+        self._note("kill", "a")
         self._start("b")
         self._wait_until(lambda: "a" not in self.processes, "the joiner gets no state")
         self._start("a", 1.0)  # The job waits for it if it has committed a later round.
@@ -279,9 +341,22 @@ class Mishaps:
         assert self.checks.tags["b"].origin == 1, "kept objects: the small ones are fresh"
 
     def _after_end(self, fault) -> None:
-        """An island joins while the members store their last round."""
+        """Two islands enter while the members store their last round. One has an older state, which
+        it cannot update in time, and is sent away."""
+        last, ready = self.history.rounds, ControlClient.ready
+
+        def ready_after_end(client, *words) -> None:
+            if current_task().process.name == "d":
+                self._wait_until(lambda: self.checks.round >= last, "the job does not end")
+                time.sleep(0.5)
+                self.host.network.bytes_per_s["d"] = 1e-3
+            ready(client, *words)
+
+        self.host.scheduler.patch.setattr(ControlClient, "ready", ready_after_end)
         self._slow_down(LocalDraft, "commit", 1.0)
-        self._wait_until(lambda: self.checks.round >= self.history.rounds, "no end")
+        self._errors_due["d"] = "JobStopped.*the job is complete"
+        self._start("d")
+        self._wait_until(lambda: self.checks.round >= last, "the job does not end")
         time.sleep(fault.delay_s)
         self._start("c")
         self._wait_until(lambda: "c" not in self.processes, "the joiner does not end")
@@ -327,7 +402,7 @@ class Mishaps:
             self._has_seen_joiner |= "joiner" in member.rounds.shared.progress_state.memory
             return self.checks.is_in(island)
 
-        self._wait_until(is_in, "no waiting: the joiner never catches up")
+        self._wait_until(is_in, "no waiting: the joiner never catches up", 15)
         return sum(one.received_bytes for one in self._session(island).engine.links.values())
 
     def _slow_island(self, fault) -> None:
@@ -341,7 +416,15 @@ class Mishaps:
         self.host.scheduler.patch.setattr("atoll.methods.auto.policy._BRIEF_S", 0)
         self._hear("this run has only about")
 
-    # --- waiting ----------------------------------------------------------------------------------
+    def _last_steps(self, fault) -> None:
+        """The run's limit in steps falls within a round, while results are still on their way."""
+        self.host.network.delay_s["b"] = STEP_S / 2
+
+    # --- for all ----------------------------------------------------------------------------------
+
+    def _note(self, kind: str, *islands: str) -> None:
+        """Lets what a mishap does to these islands explain the warnings of such a fault."""
+        self.checks.alarms.faults += [SimpleNamespace(kind=kind, island=name) for name in islands]
 
     def _session(self, island: str):
         return self.checks.methods[island].rounds.session
