@@ -47,7 +47,8 @@ class Task:
     def with_batch(self, batch: int) -> Task:
         """Returns the task of a site that takes more steps with a smaller batch."""
         scale = replace(self.scale, batch=batch, steps=self.scale.steps * self.scale.batch // batch)
-        return replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=self.lr / 2)
+        other = replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=self.lr / 2)
+        return self if batch == self.scale.batch else other
 
     def alone(self, steps: int, lr: float, seed: int) -> Trial:
         scale = replace(self.scale, steps=steps)
@@ -61,6 +62,7 @@ class Cell:
     Attributes:
         link: The steps that an exchange of the model is assumed to take.
         apart: The part of each class, or each kind of text, that lies at one site.
+        kills: An island is killed after every tenth of the run, and the loss is taken often.
         is_fitted: The law is fitted on this cell. The others test it.
         batches: Smaller batches that one site tries too, for the time to the islands' loss.
     """
@@ -70,13 +72,14 @@ class Cell:
     link: float = 30
     islands: int = 4
     apart: float = 0
+    kills: bool = False
     is_fitted: bool = False
     batches: tuple[int, ...] = ()
 
     @property
     def name(self) -> str:
         more = f"-islands{self.islands}" * (self.islands != 4) + "-apart" * bool(self.apart)
-        return f"{self.task.name}-{self.steps}-link{self.link}{more}"
+        return f"{self.task.name}-{self.steps}-link{self.link}{more}" + "-kills" * self.kills
 
     @property
     def seeds(self) -> range:
@@ -89,8 +92,9 @@ class Cell:
             islands=self.islands,
             inner=self.task.inner,
             apart=self.apart,
+            kills=self.kills,
         )
-        scale = replace(self.task.scale, steps=self.steps)
+        scale = replace(self.task.scale, steps=self.steps, evaluations=40 if self.kills else 1)
         return Trial(scale=scale, label=self.name, arm=arm, lr=lr, seed=seed)
 
 
@@ -141,9 +145,9 @@ CELLS = (
     Cell(task=_BASE, steps=600, link=10, islands=8, is_fitted=True),
     Cell(task=_BASE, steps=2400, link=10, islands=8),
     Cell(task=_WIDE, steps=600, link=10),
-    Cell(task=_BATCH, steps=600, link=10, is_fitted=True),
+    Cell(task=_BATCH, steps=300, link=10, is_fitted=True),
     Cell(task=_MUON, steps=600, link=10),
-    Cell(task=_SECTIONS, steps=600, link=10, is_fitted=True),
+    Cell(task=_SECTIONS, steps=300, link=10, is_fitted=True),
     Cell(task=_KINDS, steps=600, link=10, apart=0.9),
 )
 """Longer runs and faster links, and then one cell for each thing that may change the factor. Each
@@ -181,7 +185,7 @@ class Results:
             return None
         task = cell.task.with_batch(batch) if batch else cell.task
         steps = cell.steps * cell.task.scale.batch // task.scale.batch
-        alone, result = self.site(task, steps, seed), self._find(cell.trial(lr, seed))
+        alone, result = self.site(task, steps, seed), self.find(cell.trial(lr, seed))
         if alone is None or result is None:
             return None
         islands = _end_of(result)
@@ -200,26 +204,29 @@ class Results:
         """Returns a learning rate at which one site does better than at half and at twice it."""
         lr = task.lr
         for _ in range(_MOST_HALVINGS):
-            tried = {one: self._mean_loss(task, steps, one) for one in (lr, lr / 2, lr * 2)}
-            losses = {one: loss for one, loss in tried.items() if loss is not None}
-            if len(losses) < len(tried):
+            loss, at_half = (self._mean_loss(task, steps, one) for one in (lr, lr / 2))
+            if loss is None or at_half is None:
                 return None
-            best = min(losses, key=losses.__getitem__)
-            if best == lr and math.isfinite(losses[lr]):
+            if at_half < loss or math.isinf(loss):
+                lr /= 2
+            elif (at_twice := self._mean_loss(task, steps, lr * 2)) is None:
+                return None
+            elif at_twice < loss:
+                lr *= 2
+            else:
                 break
-            lr = lr / 2 if best == lr else best
         return lr
 
     def site(self, task: Task, steps: int, seed: int) -> Run | None:
         """Returns one site's whole run of that length, at its best learning rate."""
         lr = self.best_lr(task, steps)
-        result = None if lr is None else self._find(task.alone(steps, lr, seed))
+        result = None if lr is None else self.find(task.alone(steps, lr, seed))
         return None if result is None else _end_of(result)
 
     def _mean_loss(self, task: Task, steps: int, lr: float) -> float | None:
         seeds = range(3 if steps <= _NOISY_STEPS else 1)
         losses = [
-            _end_of(one).loss for at in seeds if (one := self._find(task.alone(steps, lr, at)))
+            _end_of(one).loss for at in seeds if (one := self.find(task.alone(steps, lr, at)))
         ]
         return fmean(losses) if len(losses) == len(seeds) else None
 
@@ -239,7 +246,8 @@ class Results:
                 return None
             runs[steps] = run
 
-    def _find(self, trial: Trial) -> Mapping[str, Any] | None:
+    def find(self, trial: Trial) -> Mapping[str, Any] | None:
+        """Returns a job's result, or notes that it is missing."""
         result = self._by_trial.get(_key(asdict(trial)))
         if result is None and trial not in self.missing:
             self.missing.append(trial)

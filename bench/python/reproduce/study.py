@@ -36,6 +36,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import cells
 import factor_tables
 import kinds
+import picture
 import sections
 import summary
 import text
@@ -124,7 +125,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--arms", nargs="*", choices=ARMS)
     parser.add_argument("--rates", type=float, nargs="+")
     parser.add_argument("--seeds", type=int, nargs="+")
-    names = [one.name for one in cells.CELLS]
+    names = [*(one.name for one in cells.CELLS), picture.NAME]
     parser.add_argument("--cells", nargs="*", choices=names, metavar="CELL", help="of factor")
     parser.add_argument("--minutes", type=float, help="end then, and drop the running jobs")
     parser.add_argument("--jobs", type=int, default=1, help="jobs at a time")
@@ -175,13 +176,18 @@ def measure_factor(arguments: argparse.Namespace) -> bool:
             )
         return tokens
 
+    def missing() -> list[Trial]:
+        draws = arguments.cells is None or picture.NAME in arguments.cells
+        return cells.missing(chosen, stored()) or (picture.missing(stored()) if draws else [])
+
     async def run(trial: Trial) -> None:
         tokens = data_of(replace(trial.scale, steps=0))
         results = alone if trial.arm.islands == 1 else together
         await record(trial, tokens, results, compiles=arguments.compile)
 
     how = {"jobs": arguments.jobs, "attempts": ATTEMPTS, "limit_s": arguments.limit_s}
-    is_complete = asyncio.run(work_off(lambda: cells.missing(chosen, stored()), run, **how))
+    is_complete = asyncio.run(work_off(missing, run, **how))
+    picture.draw(stored(), arguments.out / "sooner.svg")
     print(factor_tables.site_table(cells.CELLS, stored()))
     for name, make in (("factor", factor_tables.tables), ("sooner", factor_tables.time_table)):
         print(table := make(cells.CELLS, stored()))

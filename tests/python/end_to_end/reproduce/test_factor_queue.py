@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+import picture
 import pytest
 from backlog import work_off
 from cells import CELLS, SHORTEST_STEPS, Cell, Results, missing
@@ -102,6 +103,23 @@ def test_the_time_is_against_the_sites_best_batch_and_counts_the_waiting() -> No
     results = finished([cell], lambda _: 1.25)
     assert f"| {cell.name} | 4 | 5.00 | 5.0 % | 0.8 |" in time_table([cell], results)
     assert cell.name not in time_table([cell], results[:-1])
+
+
+def test_the_pictures_site_has_its_best_batch_and_ends_at_the_islands_loss() -> None:
+    results: list[Result] = []
+    while trials := picture.missing(results):
+        results += [trained(one, lambda _: 1.25) for one in trials]
+    ours, theirs = picture.jobs(Results(results))
+    assert ours["trial"]["arm"]["kills"]
+    assert (theirs["trial"]["scale"]["batch"], theirs["trial"]["lr"]) == (4, 0.004)
+    assert theirs["curve"][-1][2] == pytest.approx(ours["curve"][-1][2])
+
+
+def test_the_pictures_time_counts_the_batch_and_the_waiting() -> None:
+    ours = trained(picture.CELL.trial(0.004, 0)) | {"steps": 2400, "curve_steps": [0, 2500]}
+    assert picture.times(ours) == pytest.approx([0, 2500 * 1.05])
+    theirs = {"trial": asdict(picture.CELL.task.with_batch(8).alone(300, 0.004, 0)), "steps": 300}
+    assert picture.times(theirs | {"curve_steps": [300]}) == [600]
 
 
 def test_a_bound_does_not_enter_the_law() -> None:
