@@ -45,9 +45,10 @@ class Task:
     inner: str = "adamw"
 
     def with_batch(self, batch: int) -> Task:
-        """Returns the task of a site that takes more steps with a smaller batch."""
+        """Returns the task of a site that takes as many tokens in other batches."""
         scale = replace(self.scale, batch=batch, steps=self.scale.steps * self.scale.batch // batch)
-        other = replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=self.lr / 2)
+        lr = self.lr / 2 if batch < self.scale.batch else self.lr
+        other = replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=lr)
         return self if batch == self.scale.batch else other
 
     def alone(self, steps: int, lr: float, seed: int) -> Trial:
@@ -64,7 +65,7 @@ class Cell:
         apart: The part of each class, or each kind of text, that lies at one site.
         kills: An island is killed after every tenth of the run, and the loss is taken often.
         is_fitted: The law is fitted on this cell. The others test it.
-        batches: Smaller batches that one site tries too, for the time to the islands' loss.
+        batches: Other batches that one site tries too, for the time to the islands' loss.
     """
 
     task: Task
@@ -134,9 +135,9 @@ _SECTIONS = Task(
 )
 CELLS = (
     Cell(task=_BASE, steps=600, is_fitted=True),
-    Cell(task=_BASE, steps=2400, batches=(8, 4)),
+    Cell(task=_BASE, steps=2400, batches=(8, 32)),
     Cell(task=_BASE, steps=600, link=10),
-    Cell(task=_BASE, steps=2400, link=10, batches=(8, 4)),
+    Cell(task=_BASE, steps=2400, link=10, batches=(8, 32)),
     Cell(task=_BASE, steps=600, link=3, is_fitted=True),
     Cell(task=_BASE, steps=2400, link=3, is_fitted=True),
     Cell(task=_BASE, steps=9600, link=10),

@@ -340,6 +340,10 @@ def test_a_run_with_too_few_rounds_is_told_its_factor_and_a_link_that_helps():
     assert "no faster than one of them" in warning_of(200, 128)
 
 
+def test_a_run_whose_rounds_cannot_get_much_shorter_is_promised_no_link():
+    assert "No link would halve the extra tokens" in warning_of(160, 28)
+
+
 def test_a_long_run_a_brief_one_and_chosen_rounds_get_no_such_warning():
     assert warning_of(150_000, 128) is None
     assert warning_of(600, 3.2, step_s=0.1) is None

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from atoll.control.progress.settings import Settings
 from atoll.methods.auto import recipe
-from atoll.methods.auto.token_factor import token_factor
+from atoll.methods.auto.token_factor import DECAY, token_factor
 
 _BLIND_ROUNDS = 3
 """These rounds of one step are planned before an exchange has been timed."""
@@ -18,6 +18,8 @@ _OP_S = 0.007
 """The loop's own work for the exchange of one fragment, by `make bench-waiting`."""
 _COSTLY = 1.5
 """A run is short of rounds if it takes this many times the GPU hours of one site."""
+_FEWEST_STEPS = 4
+"""With shorter rounds, the link is not what a run lacks."""
 
 Stretch = tuple[Settings, int]
 """The settings of some rounds in a row, and their number."""
@@ -61,28 +63,30 @@ class Shortfall:
 
     Attributes:
         sooner: How many times sooner the islands reach a loss than one of them.
-        faster: How many times faster a link must be to halve the extra tokens.
+        faster: How many times faster a link must be to halve the extra tokens, if any can.
     """
 
     rounds: int
     token_factor: float
     sooner: float
-    faster: float
+    faster: float | None = None
 
 
 def shortfall(run: recipe.Situation) -> Shortfall | None:
-    """Returns what a run lacks, or None if it has enough rounds or no link could add enough."""
+    """Returns what a run lacks, or None if it has enough rounds or a link can hardly add any."""
     planned = [*stretches(run, {})]
     rounds = sum(count for _, count in planned)
     factor = token_factor(rounds, run.islands)
     hours = factor * (1 + waited_steps(planned, run.exchange_steps, run.fragments) / run.length)
-    wanted_steps = run.length / (4 * rounds)  # The extra tokens fall with the root of the rounds.
-    if hours < _COSTLY or wanted_steps < 1:
+    if hours < _COSTLY or run.length < _FEWEST_STEPS * rounds:
         return None
+    found = Shortfall(rounds=rounds, token_factor=factor, sooner=run.islands / hours)
+    if (wanted_steps := run.length / rounds / math.pow(2, 1 / DECAY)) < 1:
+        return found
     middle, faster = replace(run, step=math.ceil(run.length / 2)), 1.0
     while (
         recipe.round_steps(replace(middle, exchange_steps=run.exchange_steps / faster))
         > wanted_steps
     ):
         faster *= 1.1
-    return Shortfall(rounds=rounds, token_factor=factor, sooner=run.islands / hours, faster=faster)
+    return replace(found, faster=faster)

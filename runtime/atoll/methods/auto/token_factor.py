@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 
-SCALE = 3.3
-ERROR = 0.05
+SCALE = 1.67
+DECAY = 0.31
+ERROR = 0.09
 """No measured factor is more than 1 + ERROR times the law's, or so many times less."""
-MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 203), 131_392
+MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 803), 459_392
 """The jobs' numbers of islands, their fewest and most rounds, and their largest model."""
 
 
@@ -20,4 +21,4 @@ def token_factor(rounds: float, islands: int) -> float:
 
     The extra tokens are taken to grow with the root of the islands less one, which is 1 for four.
     """
-    return 1 + SCALE * (math.sqrt(islands) - 1) / math.sqrt(rounds)
+    return 1 + SCALE * (math.sqrt(islands) - 1) / math.pow(rounds, DECAY)

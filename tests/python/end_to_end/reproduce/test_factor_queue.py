@@ -111,7 +111,7 @@ def test_the_pictures_site_has_its_best_batch_and_ends_at_the_islands_loss() -> 
         results += [trained(one, lambda _: 1.25) for one in trials]
     ours, theirs = picture.jobs(Results(results))
     assert ours["trial"]["arm"]["kills"]
-    assert (theirs["trial"]["scale"]["batch"], theirs["trial"]["lr"]) == (4, 0.004)
+    assert (theirs["trial"]["scale"]["batch"], theirs["trial"]["lr"]) == (8, 0.004)
     assert theirs["curve"][-1][2] == pytest.approx(ours["curve"][-1][2])
 
 

@@ -113,7 +113,8 @@ def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
         if seeds := [one for seed in cell.seeds if (one := known.measure(cell, seed))]:
             factor = geometric_mean(one.factor.value for one in seeds)
             points[cell] = Point(rounds=seeds[0].rounds, islands=cell.islands, factor=factor)
-    law = fit([one for cell, one in points.items() if cell.is_fitted], decay=0.5)
+    law = fit([one for cell, one in points.items() if cell.is_fitted])
+    assert law.decay == pytest.approx(shipped.DECAY, abs=0.005)
     assert law.scale == pytest.approx(shipped.SCALE, abs=0.05)
     ratios = [one.factor / shipped.token_factor(one.rounds, one.islands) for one in points.values()]
     assert max(max(one, 1 / one) for one in ratios) == pytest.approx(1 + shipped.ERROR, abs=0.01)

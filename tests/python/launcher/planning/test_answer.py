@@ -17,6 +17,7 @@ TOKENS_PER_S = 8 * 0.4 * 989e12 / (6 * 7.48e9 + 12 * 32 * 4096 * 4096)
 def study(monkeypatch):
     """Fixes the law, so that a new study does not change the verdicts below."""
     monkeypatch.setattr(token_factor, "SCALE", 6.6)
+    monkeypatch.setattr(token_factor, "DECAY", 0.5)
     monkeypatch.setattr(token_factor, "ERROR", 0.1)
     monkeypatch.setattr(token_factor, "MEASURED_ROUNDS", (24, 600))
     monkeypatch.setenv("COLUMNS", "100")

@@ -63,4 +63,4 @@ def test_a_trial_of_the_run_itself_gives_its_cost_within_the_noise_of_seeds():
 def test_a_longer_run_than_the_trial_has_fewer_extra_tokens():
     trial = loss_cost.Trial(cost=0.03, islands=4, rounds=80)
     short, long = (factors(rounds, trial=trial)[1] - 1 for rounds in (80, 8000))
-    assert long == pytest.approx(short / 10)
+    assert long == pytest.approx(short / 100**law.DECAY)
