@@ -91,7 +91,7 @@ _SAYS_NOTHING_FAILED = re.compile("checkpoint skipped|saving round|waiting for t
 _FOLLOWS_A_FAULT = re.compile("lost|expel|stop|rolled back|roll|again|back|moments|reach|keep the")
 _LARGE_HOST_BYTES = 2048 * GIB
 _NEEDED = re.compile("outer_state|error_feedback|own_state|slices of DDP")
-"""Who may hold a buffer or a file in a job that nothing disturbs."""
+"""In an undisturbed job, only the owners with these names may hold a buffer or a file."""
 
 
 @dataclass(frozen=True, kw_only=True)

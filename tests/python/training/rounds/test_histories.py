@@ -48,7 +48,7 @@ def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS)))
 def test_a_history_with_a_mishap_keeps_the_invariants(seed):
     run(drawn(seed))
@@ -272,7 +272,7 @@ def test_a_history_fails_with_this_fault_and_passes_without_it(put_back):
     run(history)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_buffers_that_need_an_op_of_their_own_keep_the_invariants(seed, monkeypatch):
     class WithStatistics(Model):
