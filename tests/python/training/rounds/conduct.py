@@ -173,7 +173,10 @@ class Conduct:
             adjust(changed)
 
         _wrap(exchange, "adjust", check)
-        exchanged = combine(staged)
+        try:
+            exchanged = combine(staged)
+        finally:  # The buffers' op may fail before `check` has removed itself.
+            vars(exchange).pop("adjust", None)
         self._arrived.add(staged.index)
         return exchanged
 
