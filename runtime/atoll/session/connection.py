@@ -277,7 +277,7 @@ class Connection(CollectiveCalls):
             op_timeout_s=self.settings.op_timeout_s,
             activity=None if self.settings.coordinator is None else self.activity,
             explain=self._explain,
-            members_of=self._view_size,
+            sizes_of=self._sizes_around_change,
             observe=self._observe,
             correct=self._client.links_carry if self.settings.probe else None,
         )
@@ -324,12 +324,17 @@ class Connection(CollectiveCalls):
         if self._metrics is not None:
             self._metrics.op_over(kind, outcome)
 
-    def _view_size(self, epoch: int) -> int:
-        """Returns the size of view `epoch`, or 0 if it is no longer known."""
-        try:
-            return len(self.members_of(epoch))
-        except errors.MisuseError:
-            return 0
+    def _sizes_around_change(self, bound_to: int, epoch: int) -> tuple[int, int]:
+        """Returns the sizes of the outdated view and of view `epoch`, each 0 if it is unknown.
+
+        If this peer's op was bound to the present members, another peer's was bound to the former.
+        """
+        membership = self._client.membership()
+        views = {**membership.history, membership.view.epoch: membership.view}
+        ids = {number: view.ids for number, view in views.items() if number <= epoch}
+        present = ids.get(epoch, ())
+        candidates = (ids.get(number, ()) for number in (bound_to or epoch, *reversed(ids)))
+        return len(next((former for former in candidates if former != present), ())), len(present)
 
     def _explain(self, fault: errors.AtollError) -> errors.AtollError:
         """Replaces a generic SessionClosed with the error that ended the session."""

@@ -36,7 +36,8 @@ class Collectives:
         activity: If given, the default timeout and a `Patience` count only time without progress.
             The owner must then call `check_deadlines` regularly.
         explain: May replace an op's error with its cause, such as an expulsion.
-        members_of: Returns the size of the view with a given epoch, or 0 if it is unknown.
+        sizes_of: Given the view that an op was bound to and the one in which it has failed, returns
+            the `before` and `after` of its `ViewChanged`.
         observe: Called with the kind and outcome of every op.
         correct: Receives corrections of measured link rates (see `LinkWatch`).
     """
@@ -47,7 +48,7 @@ class Collectives:
         *,
         op_timeout_s: float,
         explain: Callable[[errors.AtollError], errors.AtollError],
-        members_of: Callable[[int], int] = lambda epoch: 0,
+        sizes_of: Callable[[int, int], tuple[int, int]] = lambda bound_to, epoch: (0, 0),
         observe: Callable[[str, _core.Outcome], None] | None = None,
         correct: Callable[[Mapping[bytes, float]], None] | None = None,
         activity: Activity | None = None,
@@ -56,7 +57,7 @@ class Collectives:
         self.activity = activity or Activity()
         self._deadlines = None if activity is None else OpDeadlines(activity, op_timeout_s)
         self.explain = explain
-        self._members_of = members_of
+        self._sizes_of = sizes_of
         self._op_timeout_ns = nanos("op_timeout_s", op_timeout_s)
         self._observe = observe
         self._link_watch = None if correct is None else LinkWatch(engine.stats, correct)
@@ -270,10 +271,7 @@ class Collectives:
                     "or plan); check that all islands run the same script with the same options"
                 )
             case "view_changed":
-                # If this member's view was current, another member used an outdated one.
-                was_current = bound_to in (0, outcome.epoch)
-                previous_size = 0 if was_current else self._members_of(bound_to)
-                return errors.ViewChanged(what, previous_size, self._members_of(outcome.epoch))
+                return errors.ViewChanged(what, *self._sizes_of(bound_to, outcome.epoch))
             case "deadline":
                 return errors.DeadlineExceeded(
                     f"{what}: timed out on this or another member; check that all members make "

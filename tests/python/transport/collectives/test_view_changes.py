@@ -120,12 +120,9 @@ def test_an_op_started_in_different_views_fails_on_all_members(form):
     islands.lose(2)
     b._client.wait(lambda now: now.view.epoch > old, WAIT_S)
     late = b.all_to_all(torch.ones(6))
-    with pytest.raises(atoll.errors.ViewChanged, match="from 3 to 2 members"):
-        early.wait(WAIT_S)
-    with pytest.raises(
-        atoll.errors.ViewChanged, match=r"all-to-all.*: the membership changed while"
-    ):
-        late.wait(WAIT_S)
+    for handle in (early, late):
+        with pytest.raises(atoll.errors.ViewChanged, match=r"all-to-all.*changed from 3 to 2 "):
+            handle.wait(WAIT_S)
     # An explicit outdated epoch fails in the same way.
     stale = [session.all_gather(torch.ones(2), epoch=old) for session in (a, b)]
     for handle in stale:
