@@ -1,5 +1,5 @@
-// Tests that all processes of an island agree on each op's outcome (docs/membership.md). Real cores
-// run with reordered frames, aborted ops and dying islands.
+// Tests that all processes of an island agree on each op's outcome (docs/internals/protocols.md).
+// Real cores run with reordered frames, aborted ops and dying islands.
 //
 // ATOLL_SEEDS sets the number of seeds. Each determines the islands' sizes and all events.
 

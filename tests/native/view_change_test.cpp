@@ -1,4 +1,5 @@
-// Steps through view changes by hand, covering each rule of docs/membership.md and its edge cases.
+// Steps through view changes by hand, covering each rule of docs/internals/protocols.md and its
+// edge cases.
 
 #include "op_samples.h"
 

@@ -1,5 +1,5 @@
-// Checks the traffic that docs/collectives.md states for each plan, both on a Loopback and at the
-// sockets of real engines.
+// Checks the traffic that docs/internals/protocols.md states for each plan, both on a Loopback and
+// at the sockets of real engines.
 
 #include <bit>
 

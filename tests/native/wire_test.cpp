@@ -63,7 +63,7 @@ TEST(Endian, IsLittle) {
   EXPECT_EQ(load_le<std::uint64_t>(bytes), UINT64_MAX - 1);
 }
 
-// The offsets of docs/wire.md.
+// The offsets of docs/internals/wire.md.
 TEST(Header, HasTheBytesOfTheSpecification) {
   const HeaderBytes bytes = encode_header(some_header());
   const auto at = [&](std::size_t offset) { return std::to_integer<int>(bytes[offset]); };

@@ -1,5 +1,6 @@
-// Codecs encode fp32 vectors for the wire. docs/codecs.md specifies every byte and rounding. The
-// scalar*.h files are the reference, and the blocks*.h files are SIMD versions with identical bits.
+// Codecs encode fp32 vectors for the wire. docs/internals/wire.md specifies every byte and
+// rounding. The scalar*.h files are the reference, and the blocks*.h files are SIMD versions with
+// identical bits.
 //
 // A vector is split into blocks of kCodecBlock elements, of which the last may be short. Any run of
 // whole blocks can be encoded or decoded independently, and concatenating the runs' encodings gives

@@ -1,5 +1,5 @@
-// Measures a link's round trip and outgoing rate. docs/collectives.md ("Links") gives the
-// background, and docs/wire.md the frames.
+// Measures a link's round trip and outgoing rate. docs/internals/protocols.md ("Links") gives the
+// background, and docs/internals/wire.md the frames.
 //
 // Prober and ProbeResponder are pure state machines on the reactor thread; next() yields their
 // actions.

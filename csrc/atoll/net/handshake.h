@@ -1,4 +1,5 @@
-// Encodes, parses and validates handshake messages (docs/wire.md). Does no I/O; thread-safe.
+// Encodes, parses and validates handshake messages (docs/internals/wire.md). Does no I/O;
+// thread-safe.
 #pragma once
 
 #include <array>

@@ -8,7 +8,7 @@
 //
 // The reactor owns its links. A link ends once, by calling on_link_ended(), and then neither sends
 // nor delivers. The owner must not destroy it while one of its methods is on the stack.
-// docs/wire.md ("Limits") lists its memory bounds.
+// docs/internals/wire.md ("Limits") lists its memory bounds.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,6 @@
-// Tuning constants of shared-memory links; docs/measurements.md lists the measurements behind the
-// main ones. Except for kAlignment, they are not part of the format and may differ between peers.
+// Tuning constants of shared-memory links; docs/evidence/measurements.md lists the measurements
+// behind the main ones. Except for kAlignment, they are not part of the format and may differ
+// between peers.
 #pragma once
 
 #include <cstddef>

@@ -24,7 +24,7 @@ struct FreeAddresses {
 // Enough for a burst of joiners; any others retry.
 constexpr int kBacklog = 256;
 // Within a host there is no latency to cover, and a large buffer only causes cache misses. The
-// kernel's default of several megabytes costs 50% more (docs/measurements.md).
+// kernel's default of several megabytes costs 50% more (docs/evidence/measurements.md).
 constexpr int kBufferOnHost = 256 << 10;
 
 template <typename Sockaddr>

@@ -1,6 +1,7 @@
-// Frame checksums (docs/wire.md). A 32-bit checksum covers header and payload. The header also has
-// its own 16-bit checksum, because it decides where the payload is written before the payload can
-// be verified. Handshakes always carry checksums; other frames do if either side asks. Thread-safe.
+// Frame checksums (docs/internals/wire.md). A 32-bit checksum covers header and payload. The header
+// also has its own 16-bit checksum, because it decides where the payload is written before the
+// payload can be verified. Handshakes always carry checksums; other frames do if either side asks.
+// Thread-safe.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,5 @@
 // The op description in a START frame, with which members verify that they run the same op
-// (docs/wire.md). Thread-safe.
+// (docs/internals/wire.md). Thread-safe.
 #pragma once
 
 #include <array>

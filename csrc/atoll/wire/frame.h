@@ -1,4 +1,5 @@
-// Encodes and parses frame headers and HELLO payloads, as specified in docs/wire.md. Thread-safe.
+// Encodes and parses frame headers and HELLO payloads, as specified in docs/internals/wire.md.
+// Thread-safe.
 #pragma once
 
 #include <array>
@@ -38,8 +39,9 @@ enum class FrameType : std::uint8_t {
   island_value = 17,  // within an island: the sender's value in a gather
 };
 
-// The fields are named for the frames of ops, and other frames reuse them (docs/wire.md, "Frame").
-// In state transfer, `channel` is the buffer index, `epoch` the op number of the state, and
+// The fields are named for the frames of ops, and other frames reuse them (docs/internals/wire.md,
+// "Frame"). In state transfer, `channel` is the buffer index, `epoch` the op number of the state,
+// and
 // `sequence` the request id.
 struct FrameHeader {
   FrameType type = FrameType::heartbeat;

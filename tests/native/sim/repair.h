@@ -1,4 +1,5 @@
-// Simulates how connections break and are repaired, following docs/wire.md ("A lost connection").
+// Simulates how connections break and are repaired, following docs/internals/wire.md ("A lost
+// connection").
 //
 // One side redials; the other does so too if it has lost all connections and knows the address.
 // Each reports how many frames it has received. Attempts may fail, be late, or arrive after they
