@@ -58,9 +58,8 @@ def test_links_lead_to_a_page_and_a_heading():
 
 
 def test_pages_and_sections_that_the_source_names_are_there():
-    native = [":!csrc", ":!tests/native"]  # Their comments still have the pages' former names.
     listed = subprocess.run(
-        ["git", "grep", "-hE", r"\bdocs/[a-z_/-]+\.md", "--", ":!*.md", *native],
+        ["git", "grep", "-hE", r"\bdocs/[a-z_/-]+\.md", "--", ":!*.md"],
         cwd=ROOT,
         check=True,
         capture_output=True,
