@@ -306,4 +306,6 @@ class Lifetime(Connection):
             self._leave_view(reason, timeout_s)
         if not (is_success(error) or is_asked) and self._ending.may_hold_the_last_copy:
             self._ending.last.store()
+        if self.wind_down.is_stopped:  # Followers fetch the last round while it is stored.
+            self._publisher.close(hands_over=True)
         self._ending.wait()

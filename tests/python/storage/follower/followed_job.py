@@ -13,6 +13,7 @@ import safetensors.torch
 import torch
 
 import atoll
+from atoll.storage.checkpoint.local import LocalDraft
 
 WIDTH = 192
 
@@ -31,6 +32,13 @@ def allow(folder, rounds):
 
 def truth(folder, round_, training=1):
     return folder / "truth" / f"{training}-{round_}"
+
+
+def commit_unless_held(draft, manifest, commit=LocalDraft.commit):
+    """No checkpoint ends while the file `held` is in the working folder."""
+    while os.path.exists("held"):
+        time.sleep(0.02)
+    commit(draft, manifest)
 
 
 def train(options, training):
@@ -82,6 +90,7 @@ if __name__ == "__main__":
     parser.add_argument("--method", default="diloco")
     parser.add_argument("--sharded", action="store_true")
     given = parser.parse_args()
+    LocalDraft.commit = commit_unless_held
     if given.sharded:
         torch.distributed.init_process_group("gloo")
     for number in range(given.trainings):

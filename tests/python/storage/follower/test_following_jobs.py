@@ -219,8 +219,10 @@ def test_a_follower_gets_a_stopped_jobs_last_round_and_waits_for_its_resume(tmp_
             follower.until_round(1)
             allow(tmp_path, 3)
             job.until_round(3)
+            (tmp_path / "held").touch()
             assert launched.atoll("stop", address).returncode == 0
-            follower.until_round(3)
+            follower.until_round(3)  # It need not wait for the last checkpoint.
+            (tmp_path / "held").unlink()
             job.process.wait(launched.DEADLINE_S)
         words = ["--standalone", "--islands=1", "--listen", address, SCRIPT, tmp_path]
         with launched.Job(tmp_path / "logs", *words, name="resumed", cwd=tmp_path, env=env) as job:
