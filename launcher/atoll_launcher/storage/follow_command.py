@@ -102,7 +102,7 @@ def follow(
         raise LauncherError(f"{error.filename or to}: {error.strerror or error}") from error
     code, warned = 0, set[str]()
     with contextlib.closing(folder):
-        follower.parts = folder.parts()
+        follower.parts, follower.on_config = folder.parts(), folder.prepare_export
         with follower:
             for _ in follower:
                 version = _write(follower, folder, warned)

@@ -1143,7 +1143,7 @@ class Offer(_message.Message):
     def __init__(self, follower: _Optional[bytes] = ..., wish: _Optional[int] = ..., round: _Optional[int] = ..., is_whole: bool = ..., manifest_bytes: _Optional[int] = ..., manifest_digest: _Optional[str] = ...) -> None: ...
 
 class Publisher(_message.Message):
-    __slots__ = ("id", "island", "shard", "shards", "training", "endpoints", "offers", "last_round", "problem", "rollback", "delay")
+    __slots__ = ("id", "island", "shard", "shards", "training", "endpoints", "offers", "last_round", "problem", "rollback", "delay", "has_config")
     ID_FIELD_NUMBER: _ClassVar[int]
     ISLAND_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -1155,6 +1155,7 @@ class Publisher(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     DELAY_FIELD_NUMBER: _ClassVar[int]
+    HAS_CONFIG_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     island: str
     shard: int
@@ -1166,7 +1167,8 @@ class Publisher(_message.Message):
     problem: str
     rollback: int
     delay: str
-    def __init__(self, id: _Optional[bytes] = ..., island: _Optional[str] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., training: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[Offer, _Mapping]]] = ..., last_round: _Optional[int] = ..., problem: _Optional[str] = ..., rollback: _Optional[int] = ..., delay: _Optional[str] = ...) -> None: ...
+    has_config: bool
+    def __init__(self, id: _Optional[bytes] = ..., island: _Optional[str] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., training: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[Offer, _Mapping]]] = ..., last_round: _Optional[int] = ..., problem: _Optional[str] = ..., rollback: _Optional[int] = ..., delay: _Optional[str] = ..., has_config: bool = ...) -> None: ...
 
 class FollowNote(_message.Message):
     __slots__ = ("follower", "publisher")

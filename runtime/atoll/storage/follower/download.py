@@ -17,6 +17,7 @@ import torch
 
 from atoll import errors
 from atoll.storage.follower.choosing import holders_of
+from atoll.system.accelerator import host_memory
 from atoll.transport.state.fetch import SMALLEST_PART, Chunk, ChunkFetch, Pace
 from atoll.transport.state.manifest import MAX_MANIFEST_BYTES, Manifest, bytes_of, decode
 from atoll.transport.state.transfer import Transfer
@@ -71,7 +72,7 @@ class Downloads:
                 return False
             manifest = decode(bytes(bytes_of(text)))
             (entry,) = manifest.tensors
-            data = torch.empty(entry.nbytes, dtype=torch.uint8, device="cpu")
+            data = host_memory.zeros(entry.nbytes, dtype=torch.uint8)
             self._parcels[key] = _Parcel(manifest=manifest, data=data)
         parcel = self._parcels[key]
         return self._transfer(offer, 1, parcel.manifest, parcel.data, parcel.arrived)

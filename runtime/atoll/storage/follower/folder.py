@@ -18,10 +18,13 @@ import json
 import os
 import re
 import shutil
+import threading
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from importlib import import_module
 from pathlib import Path
+from warnings import catch_warnings
 
 import safetensors
 import safetensors.torch
@@ -79,6 +82,7 @@ class Folder:
             raise MisuseError("--plain cannot be combined with --model or --merge")
         self.path, self._own = path, path / OWN
         self._model, self._merge, self._plain = model, merge, plain
+        self._importing: threading.Thread | None = None
         is_taken = path.is_dir() and {one.name for one in path.iterdir()} - {"lost+found"}
         if path.is_file() or (is_taken and not self._own.is_dir()):
             raise MisuseError(f"{path} is not a follower's folder; name a new or an empty one")
@@ -94,6 +98,12 @@ class Folder:
 
     def close(self) -> None:
         self._lock.close()
+
+    def prepare_export(self) -> None:
+        """Begins to import transformers, which takes seconds, while the first version arrives."""
+        if self._importing is None and not self._plain:
+            self._importing = threading.Thread(target=_import_transformers, name="atoll-import")
+            self._importing.start()
 
     def parts(self) -> list[Part]:
         """Returns what is intact of the version in the folder."""
@@ -173,6 +183,8 @@ class Folder:
         self, trained: Trained, draft: Path, heads: list[str], options: list[object]
     ) -> tuple[_Setup, Tensors, tuple[str, ...]]:
         """Exports into `draft`, and takes the weights out of it."""
+        if self._importing is not None:
+            self._importing.join()  # Its lazy modules fail if two threads import them at once.
         try:
             result = write_folder(
                 lambda: trained, draft, model=self._model, merge=self._merge, plain=self._plain
@@ -260,6 +272,12 @@ def names_in(stored: Mapping[str, str], trained: Trained) -> dict[str, str] | No
             return None
         names |= found
     return names
+
+
+def _import_transformers() -> None:
+    # The export meets any error again, and reports it.
+    with contextlib.suppress(Exception), catch_warnings(action="ignore"):
+        import_module("transformers.modeling_utils")
 
 
 def _files_in(setup: Path) -> list[str]:

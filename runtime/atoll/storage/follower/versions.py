@@ -98,6 +98,7 @@ class Follower:
 
     Attributes:
         parts: The version that it holds, by shard. It may begin with a stored one.
+        on_config: Called while it waits for a first version, if the job's model has a config.json.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class Follower:
         if identity is not None:
             checked_for(identity, settings.coordinator)
         self.parts: list[Part] = []
+        self.on_config: Callable[[], None] = lambda: None
         self._settings, self._identity = settings, identity
         self._every_s, self._dtype = every_s, dtype
         dialling = replace(settings, bind_host="127.0.0.1", dial_timeout_s=_DIAL_S)
@@ -202,6 +204,8 @@ class Follower:
         whole_s = calm_s = time.monotonic()
         while not (until() or self._is_closed):
             news, now_s = link.news, time.monotonic()
+            if not self.parts and any(one.has_config for one in news.publishers):
+                self.on_config()
             choice = choose(news.publishers, self._wishes, link.linked)
             calm_s = self._explain_wait(news, calm_s)
             whole_s = whole_s if choice else now_s

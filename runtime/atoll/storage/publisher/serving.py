@@ -14,6 +14,7 @@ from atoll.control.membership.messages import HOST_RELAY
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.rpc.followers import PUBLISHER
 from atoll.storage.checkpoint import rollbacks
+from atoll.storage.checkpoint.manifest import DESCRIPTION
 from atoll.storage.checkpoint.write import PARAMETERS
 from atoll.storage.publisher.link import FollowLink, Route
 from atoll.storage.publisher.series import NoRoom, Parcel, Series
@@ -261,6 +262,7 @@ class Serving:
             self._published = state
         self._is_sending = bool(served)
         hosts = advertised_hosts(publisher.settings.advertise_host)
+        described = (one.groups.get(DESCRIPTION, {}) for one in publisher.snapshots.values())
         own = pb.Publisher(
             id=link.id,
             island=publisher.island,
@@ -273,6 +275,7 @@ class Serving:
             problem=publisher.problem,
             delay=self._delay,
             rollback=self._rollback,
+            has_config=any("config.json" in files for files in described),
         )
         link.say(pb.FollowNote(publisher=own))
 

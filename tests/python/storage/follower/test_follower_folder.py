@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 
 import peft
 import pytest
@@ -208,6 +209,26 @@ def test_each_version_loads_and_a_restart_needs_only_a_patch(
         tiny_models.assert_logits(loaded, tiny_models.logits_of(member.model.eval()))
     assert (ways, len(calls)) == (["whole", "patch", "patch"], exports)
     assert (path / "tokenizer.json").read_text() == "the base's"
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_transformers_is_imported_once_and_before_the_export(tmp_path, monkeypatch, plain):
+    calls, may_end, export = [], threading.Event(), folders.write_folder
+
+    def import_slowly(name):
+        may_end.wait(10)
+        calls.append(name)
+        raise ImportError("only an export that needs it may say so")
+
+    join = threading.Thread.join
+    monkeypatch.setattr(threading.Thread, "join", lambda thread: may_end.set() or join(thread))
+    monkeypatch.setattr(folders, "import_module", import_slowly)
+    monkeypatch.setattr(folders, "write_folder", lambda *a, **k: calls.append(1) or export(*a, **k))
+    with opened(tmp_path, plain=plain) as folder:
+        folder.prepare_export()
+        folder.prepare_export()
+        write(folder, member_with("first"), Part())
+    assert calls == ["transformers.modeling_utils"] * (not plain) + [1]
 
 
 def test_a_folder_that_was_damaged_is_written_anew(tmp_path):

@@ -130,6 +130,18 @@ def test_a_broken_transfer_goes_on_from_what_has_arrived_and_from_another_member
     assert second.sent_bytes < version.nbytes - 2e6
 
 
+@pytest.mark.parametrize("name", ["config.json", "note.txt"])
+def test_a_follower_hears_of_a_configuration_before_it_fetches(stack, name):
+    job, heard = Job(stack), []
+    process = job.process("a", width=16)
+    process.member.snapshot.groups["description"] = {name: torch.tensor([*b"{}"]).byte()}
+    process.offer()
+    follower = job.follower()
+    follower.on_config = lambda: heard.append(process.sent_bytes)
+    job.next_of(follower).result(DEADLINE_S)
+    assert heard[:1] == [0] * (name == "config.json")
+
+
 @pytest.mark.parametrize("capped", ["member", "follower"])
 def test_a_version_stays_within_a_cap(stack, capped):
     job, began_s = Job(stack), time.monotonic()
