@@ -191,7 +191,7 @@ class ChunkedOp:
             if self._samples:
                 samples.append(sample_of(mean, chunk.start, self._numel))
             self._settle(chunk)
-            state = {kind: self._read(self._current, kind, chunk) for kind in out.home}
+            state = {kind: self._read(self._current, kind, chunk, copy=True) for kind in out.home}
             if "momentum" in state:
                 sweep.hash(_BEFORE, state["momentum"])
             sweep.step(
@@ -226,12 +226,15 @@ class ChunkedOp:
         if self._vectors and not self._has_stepped:
             self._current.hold_on_device(self._vectors)
 
-    def _read(self, version: StateBuffer, kind: str, span: slice) -> torch.Tensor:
-        """Returns a view of a resident vector, or a copy from the host."""
+    def _read(
+        self, version: StateBuffer, kind: str, span: slice, *, copy: bool = False
+    ) -> torch.Tensor:
+        """Returns a view of a resident vector, or the host's elements on the device. If that is the
+        host, they may be changed only with `copy`."""
         if self._is_resident and version is self._current:
             self._vectors = self._vectors or self._residence.load(version)
             return self._vectors[kind][span]
-        return version.host[kind][span].to(self._device, non_blocking=True, copy=True)
+        return version.host[kind][span].to(self._device, non_blocking=True, copy=copy)
 
     def _delta(self, span: slice) -> torch.Tensor:
         assert self._model is not None  # only a weight above 0 has a Delta
