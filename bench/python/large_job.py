@@ -4,7 +4,9 @@
 
 Two islands and a follower run on this machine's CPUs, with default settings. A phase's floor is the
 time of its imports, plus its bytes at the speed of the link or the disk. The imports of an island
-are those of its script, with building the model. The job is ended if it exceeds --most-gib.
+are those of its script, with building the model. Two further columns show how long the script took
+for that within the phase (for a stop: how long it takes to exit without a job), and how long an
+island that had the state waited for its first batch. The job is ended if it exceeds --most-gib.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
@@ -58,6 +60,14 @@ def descendants() -> list[int]:
     return found
 
 
+def role_of(pid: int) -> str:
+    with contextlib.suppress(OSError):  # The process has ended.
+        words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+        if ATOLL[-1] in words:
+            return "follower" if "follow" in words else "launchers"
+    return "islands"
+
+
 def evict(folder: Path) -> None:
     """Makes the next reader get these files from the disk."""
     for path in filter(Path.is_file, folder.rglob("*")):
@@ -91,7 +101,7 @@ class Job:
         self.script = [str(ISLAND), str(folder / "notes"), *map(str, SIZES[size])]
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.address = f"127.0.0.1:{free.getsockname()[1]}"
-        self.peak_bytes = 0
+        self.peak_bytes, self.peak_kib = 0, dict[str, int]()
         self._shared_kib, self._is_over = number_in("/proc/meminfo", "Shmem"), threading.Event()
         threading.Thread(target=self._watch_memory, daemon=True).start()
 
@@ -135,10 +145,18 @@ class Job:
             time.sleep(_POLL_S)
         raise SystemExit(f"error: no {kind} has come; the peak was {self.peak_bytes >> 20} MiB")
 
-    def both_train(self, after_s: float) -> float:
-        """Returns when two islands have had a batch."""
+    def both_train(self, after_s: float) -> Row:
+        """Returns the first batch of the later of two islands."""
         one = self.first("batch", after_s)
-        return float(self.first("batch", after_s, lambda row: row["pid"] != one["pid"])["at_s"])
+        return self.first("batch", after_s, lambda row: row["pid"] != one["pid"])
+
+    def shares(self, batch: Row) -> tuple[float, float]:
+        """Returns the script's time before a process's first batch, and the wait for that batch."""
+        built, joined = (
+            next(row for row in self.notes(kind) if row["pid"] == batch["pid"])
+            for kind in ("built", "joined")
+        )
+        return built["age_s"], batch["at_s"] - joined["at_s"]
 
     def close(self) -> None:
         self._is_over.set()
@@ -149,9 +167,11 @@ class Job:
     def _watch_memory(self) -> None:
         """Adds the machine's new shared memory to the private memory of the job's processes."""
         while not self._is_over.wait(4 * _POLL_S):
-            own = [number_in(f"/proc/{pid}/status", "RssAnon") for pid in descendants()]
-            kib = sum(own) + number_in("/proc/meminfo", "Shmem") - self._shared_kib
-            self.peak_bytes = max(self.peak_bytes, kib << 10)
+            kib = Counter(islands=number_in("/proc/meminfo", "Shmem") - self._shared_kib)
+            for pid in descendants():
+                kib[role_of(pid)] += number_in(f"/proc/{pid}/status", "RssAnon")
+            if kib.total() << 10 > self.peak_bytes:
+                self.peak_bytes, self.peak_kib = kib.total() << 10, kib
             if self.peak_bytes > self._options.most_gib * 2**30:
                 self.close()
 
@@ -165,14 +185,15 @@ def planned_bytes(built: Row, layers: int) -> float:
 
 
 def measure(job: Job, size: str, link: float) -> None:
-    def show(phase: str, took_s: float, floor_s: float) -> None:
+    def show(phase: str, took_s: float, floor_s: float, *shares_s: float) -> None:
         peak = f"{job.peak_bytes / 2**30:.1f} GiB"
+        shares = [*(f"{one:.1f} s" for one in shares_s), "", ""][:2]
         cells = phase, f"{took_s:.1f} s", f"{floor_s:.2f} s", f"{took_s / floor_s:.1f}", peak
-        print("| " + " | ".join(cells) + " |", flush=True)
+        print("| " + " | ".join([*cells, *shares]) + " |", flush=True)
 
     job.timed(sys.executable, *job.script, 0)  # It fills the cache.
     bare_bytes, began_s = job.peak_bytes, time.time()
-    job.timed(sys.executable, *job.script, 0)
+    bare_s = job.timed(sys.executable, *job.script, 0)
     built = job.first("built", began_s)
     params, script_s = built["params"], built["at_s"] - began_s
     command_s = job.timed(*ATOLL, "run", "--help")
@@ -184,11 +205,13 @@ def measure(job: Job, size: str, link: float) -> None:
         f"\n{params / 1e6:.1f} M parameters; load {os.getloadavg()[0]:.1f}; imports of the script "
         f"{script_s:.1f} s, of atoll {command_s:.1f} s, of an export {library_s:.1f} s; "
         f"the disk writes {writes / 1e6:.0f} MB/s and reads {reads / 1e6:.0f}\n\n"
-        "| phase | time | floor | ratio | peak so far |\n|---|---|---|---|---|"
+        "| phase | time | floor | ratio | peak so far | in the script | waiting for a batch |\n"
+        "|---|---|---|---|---|---|---|"
     )
 
     began_s, launcher = time.time(), job.found()
-    show("start", job.both_train(began_s) - began_s, command_s + script_s)
+    later = job.both_train(began_s)
+    show("start", later["at_s"] - began_s, command_s + script_s, *job.shares(later))
     closing = job.first("step", began_s, lambda row: row["round"] > 0)
     steps = [row for row in job.notes("step") if row["pid"] == closing["pid"]]
     waited_s = sum(row["waited_s"] for row in steps if row["at_s"] <= closing["at_s"])
@@ -205,13 +228,13 @@ def measure(job: Job, size: str, link: float) -> None:
     name, began_s = max(last), time.time()
     os.kill(last[name], signal.SIGKILL)
     back = job.first("batch", began_s, lambda row: row["pid"] not in last.values())
-    show("kill", back["at_s"] - began_s, script_s + state_s)
+    show("kill", back["at_s"] - began_s, script_s + state_s, *job.shares(back))
     job.first("step", back["at_s"], lambda row: row["round"] > back["round"])
 
     job.timed(*ATOLL, "kill", job.address, name, "--anyway")
     began_s, joiner = time.time(), job.launch(f"--join={job.address}")
     new = job.first("batch", began_s, lambda row: row["pid"] not in (*last.values(), back["pid"]))
-    show("join", new["at_s"] - began_s, command_s + script_s + state_s)
+    show("join", new["at_s"] - began_s, command_s + script_s + state_s, *job.shares(new))
     job.first("step", new["at_s"], lambda row: row["pid"] == new["pid"])
 
     began_s, stored = time.time(), job.folder / "stored"
@@ -220,11 +243,12 @@ def measure(job: Job, size: str, link: float) -> None:
         process.wait(_TIMEOUT_S)
     took_s, files = time.time() - began_s, filter(Path.is_file, stored.rglob("*"))
     nbytes = sum(one.st_size for one in map(Path.stat, files) if one.st_mtime > began_s)
-    show("stop", took_s, command_s + nbytes / writes)
+    show("stop", took_s, command_s + nbytes / writes, bare_s - script_s)
 
     evict(stored)
     began_s, launcher = time.time(), job.found(job.notes("step")[-1]["steps"] + 4)
-    show("resume", job.both_train(began_s) - began_s, command_s + script_s + nbytes / reads)
+    later, floor_s = job.both_train(began_s), command_s + script_s + nbytes / reads
+    show("resume", later["at_s"] - began_s, floor_s, *job.shares(later))
     for process in (launcher, follower):
         job.succeeds(process)
 
@@ -233,9 +257,10 @@ def measure(job: Job, size: str, link: float) -> None:
     show("export", took_s, command_s + library_s + 4 * params * (1 / reads + 1 / writes))
     check_models(job, [followed, job.folder / "exported"])
     plan_bytes, imports_bytes = planned_bytes(built, SIZES[size][1]), bare_bytes - 4 * params
+    parts = ", ".join(f"{role} {kib / 2**20:.2f}" for role, kib in job.peak_kib.items())
     print(
-        f"\npeak {job.peak_bytes / 2**30:.2f} GiB; the plan gives {plan_bytes / 2**30:.2f} GiB, "
-        f"without the follower's process and the script's imports ({imports_bytes >> 20} MiB each)"
+        f"\npeak {job.peak_bytes / 2**30:.2f} GiB ({parts}); the plan gives the islands "
+        f"{plan_bytes / 2**30:.2f} GiB, without their imports ({imports_bytes >> 20} MiB each)"
     )
 
 

@@ -29,6 +29,12 @@ def note(kind: str, **figures: object) -> None:
         file.write(json.dumps(row | {"at_s": time.time()} | figures) + "\n")
 
 
+def age_s() -> float:
+    """Returns the time since this process has started."""
+    ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+
+
 def main(width: int, layers: int, steps: int) -> None:
     torch.manual_seed(0)
     heads = {"heads": width // 64, "key_heads": width // 64}
@@ -36,11 +42,13 @@ def main(width: int, layers: int, steps: int) -> None:
     atoll.export_with(model, {"config.json": model.config.to_json()})
     inner = torch.optim.AdamW(model.parameters(), lr=3e-4, fused=True)
     text = torch.randint(VOCABULARY // 8, (10_000, TOKENS + 1))
-    note("built", params=sum(one.numel() for one in model.parameters()), outside=VOCABULARY * width)
+    params = sum(one.numel() for one in model.parameters())
+    note("built", params=params, outside=VOCABULARY * width, age_s=age_s())
     if not steps:
         return
     with atoll.join() as session:
         outer = atoll.Auto(session, model, inner)
+        note("joined")
         for batch in session.batches(text, batch_size=1, steps=steps):
             note("batch", round=outer.round, members=len(session.view.ids))
             loss = model(batch[:, :-1], batch[:, 1:])
