@@ -15,6 +15,7 @@ import argparse
 import contextlib
 import json
 import math
+import mmap
 import os
 import signal
 import socket
@@ -91,6 +92,14 @@ def disk_rates(folder: Path, nbytes: int) -> tuple[float, float]:
     nbytes, read_s = count * len(block), time.monotonic()
     path.unlink()
     return nbytes / (written_s - began_s), nbytes / (read_s - written_s)
+
+
+def first_touch_s(nbytes: int = 1 << 29) -> float:
+    """Returns the seconds a GiB for which new shared memory, such as the outer state's, faults."""
+    began_s = time.monotonic()
+    with mmap.mmap(-1, nbytes) as pages:
+        pages[:: mmap.PAGESIZE] = bytes(nbytes // mmap.PAGESIZE)
+        return (time.monotonic() - began_s) * 2**30 / nbytes
 
 
 class Job:
@@ -283,6 +292,7 @@ def main() -> None:
     add("--most-gib", type=float, default=17.0, help="of the whole job (17)")
     add("--keep", type=Path, help="a new folder for the logs and checkpoints")
     options = parser.parse_args()
+    print(f"the first write to new memory takes {first_touch_s():.1f} s a GiB")
     for size in options.sizes:
         with tempfile.TemporaryDirectory() as temporary:
             (folder := Path(options.keep or temporary).resolve() / size).mkdir(parents=True)
