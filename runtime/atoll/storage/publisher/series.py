@@ -16,10 +16,12 @@ Thread: the publisher's.
 from __future__ import annotations
 
 import base64
+import io
 import json
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -92,25 +94,28 @@ class Series:
         """
         self._capture(snapshot)
         grants = [self._reserve(2 * self._flat.nbytes)]  # the rows, and their concatenation
-        way, rows = "patch", self._patch_from(held.digest)
+        rows: Iterable[bytes] | None = self._patch_from(held.digest)
+        way = "patch"
         wants_state = not (held.digest or is_spaced) and self._favors_steps(snapshot)
         if wants_state and self._has_room_for_state(grants):
             way, rows = "state", self._state(snapshot)
         elif rows is None:
-            way, rows = "whole", [*map(patches.whole, self._flat.rows)]
+            way, rows = "whole", map(patches.whole, self._flat.rows)
         values: dict[str, Any] = {"digest": self._digest, "op_index": self._op_index, "excess": 0}
-        if held.op_index and (steps := self._steps(held.op_index, less_than=_size(rows))):
-            values["excess"] = held.excess_bytes + _size(rows) - _size(steps[1])
+        nbytes = _size(rows := list(rows)) if held.op_index else 0
+        if held.op_index and (steps := self._steps(held.op_index, less_than=nbytes)):
+            values["excess"] = held.excess_bytes + nbytes - _size(steps[1])
             is_worth = _PAYBACK * values["excess"] > self._state_bytes
             if held.has_state:
                 way, (values["steps"], rows) = "steps", steps
             elif is_worth and self._has_room_for_state(grants):
-                rows.clear()
+                del rows
                 way, rows = "state", self._state(snapshot)
         head = self._head(snapshot) if way in ("whole", "state") else b""
-        sections = [head, base64.b64decode(snapshot.values.get("buffers", "")), *rows]
-        values |= {"way": way, "lengths": [*map(len, sections)]}
-        data = b"".join(sections) or b"\0"  # The core publishes no empty buffer.
+        sections = chain([head, base64.b64decode(snapshot.values.get("buffers", ""))], rows)
+        with io.BytesIO() as joined:  # Rows are encoded on the way, so that they exist only once.
+            values |= {"way": way, "lengths": [*map(joined.write, sections)]}
+            data = joined.getvalue() or b"\0"  # The core publishes no empty buffer.
         manifest = Manifest(op_number=0, values=values, tensors=(describe("", memoryview(data)),))
         del sections, rows, grants
         grant = self._reserve(len(data))
@@ -220,12 +225,12 @@ class Series:
         )
         return len(patches.change(old, new)) * len(update) > len(piece) * count
 
-    def _state(self, snapshot: Snapshot) -> list[bytes]:
+    def _state(self, snapshot: Snapshot) -> Iterator[bytes]:
         state = Flat(state_entries(self._flat.entries, self._traits.kinds))
         for key, tensor in state.tensors.items():
             kind, _, name = key.partition("/")
             tensor.copy_(snapshot.groups[PARAMETERS if kind == "theta" else kind][name])
-        return [*map(patches.whole, state.rows)]
+        return map(patches.whole, state.rows)
 
     def _head(self, snapshot: Snapshot) -> bytes:
         layout = {

@@ -1,3 +1,4 @@
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -99,3 +100,16 @@ def test_a_host_with_little_room_sends_whole_versions_or_none(versions, way, mon
     for _ in range(2):
         member.commit(part=0.01)
         assert member.supply(part)[0] == way
+
+
+def test_a_whole_version_is_packed_without_a_second_copy():
+    member = Member(torch.nn.Linear(4096, 2048))
+    member.parcel_for(Part())  # It has captured the version.
+    tracemalloc.start()
+    try:
+        values, data = member.parcel_for(Part())
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert values["way"] == "whole"
+    assert len(data) < peak < 1.6 * len(data)
