@@ -91,7 +91,7 @@ class Tally:
 
     def _note_round(self, entry: Entry) -> None:
         if self._last is None or entry.round > self._last.round:
-            if gap := range(1 if self._last is None else self._last.round + 1, entry.round):
+            if gap := entry.missing_since(0 if self._last is None else self._last.round):
                 self.gaps.append(gap)
             self._last, self._shards_with_digest = entry, set()
         self._skipped_s = max(self._skipped_s, entry.skipped_s)

@@ -40,7 +40,7 @@ class RoundAudit:
             self.skipped_rounds += is_new
             return is_new
         if not self._by_shard:
-            for number in range(self._last_counted + 1, entry.round):
+            for number in entry.missing_since(self._last_counted):
                 self._report(f"round {number}: no journal has it")
             self._by_shard[entry.shard] = (journal, entry)
             self._last_counted = max(0, entry.round)

@@ -73,6 +73,8 @@ def line_of(entry: Entry | Restart) -> str:
         "used": {peer: [list(span) for span in spans] for peer, spans in entry.used.items()},
         **views,
     }
+    if entry.is_first:
+        value["first"] = True
     if entry.extent is not None:
         value["extent"] = {key: one for key, one in asdict(entry.extent).items() if one}
     if entry.read:
@@ -101,6 +103,7 @@ def _entry_of(value: Any) -> Entry:
         },
         extent=_parse_extent(**value["extent"]) if "extent" in value else None,
         shard=int(value.get("shard", 0)),
+        is_first=bool(value.get("first")),
         views=str(value.get("views", "")),
         read={
             peer: tuple(tuple(map(piece_from_json, pieces)) for pieces in sources)

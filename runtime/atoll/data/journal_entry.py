@@ -28,6 +28,8 @@ class Entry:
     """For streams: maps each contributor to the pieces it read, by source."""
     skipped_s: float = 0.0
     """The time of the restart that undid this round and skipped its samples, or 0."""
+    is_first: bool = False
+    """Whether the rounds before it stand for a half-done run's steps, and have no entries."""
     extent: Extent | None = None
     views: str = ""
     """Names the series of views that `epoch` counts in. A coordinator without a store begins a
@@ -40,3 +42,7 @@ class Entry:
     def pieces(self, source: int = 0) -> list[ShardPiece]:
         """Returns the pieces that all contributors read from one source of a stream."""
         return [p for by in self.read.values() if source < len(by) for p in by[source]]
+
+    def missing_since(self, round_: int) -> range:
+        """Returns the rounds that lack an entry, if the one before this is of `round_`."""
+        return range(0) if self.is_first else range(round_ + 1, self.round)

@@ -120,6 +120,7 @@ class DiLoCo(Method):
                 in place. It runs after every write to the model, and on what checkpoints store.
                 Clamps and masks work without it (docs/train/methods.md).
             resume_from: An earlier `state_dict()` of this job. Only changed chunks are fetched.
+                Or `{"position": steps, "epoch": finished epochs}` of a run without atoll.
             earlier: Deprecated name of `resume_from`.
 
         Raises:

@@ -54,6 +54,10 @@ comparison. All islands wait for the slowest at the end of the first round anywa
 
 _POLL_INTERVAL_S = 0.02
 
+_EPOCHS_UNKNOWN = (
+    "the job goes on from an earlier run's step, but counts its epochs from 0; if that run has "
+    'finished n epochs, pass resume_from={"position": step, "epoch": n} and count all epochs'
+)
 _MOST_EMPTY_LOOPS = 100_000
 """A script with more loops in a training that is over waits for progress, which cannot come."""
 
@@ -140,9 +144,15 @@ class DataCalls:
     """
 
     def __init__(
-        self, session: DataHost, *, leave: Callable[[], None], announce: Callable[[Limits], None]
+        self,
+        session: DataHost,
+        *,
+        leave: Callable[[], None],
+        announce: Callable[[Limits, int], None],
     ) -> None:
         self._session, self._leave_view, self._announce = session, leave, announce
+        # If every epoch of `epochs` is one pass: the running one, and the run's last.
+        self._epochs_pass = self._last_pass = 0
         self._cursor = Cursor(gather_of(session, session.shards), lambda: session.comeback.count)
         compare = partial(self._compare_with_oldest, fetch_stream_plans, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._is_leaving, self._leave, compare)
@@ -163,7 +173,10 @@ class DataCalls:
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
-        request = self._with_sampler(request)
+        request, earlier = self._with_sampler(request), self._session.progress.earlier
+        if earlier.epochs and request.limits.epochs:
+            left = max(0, request.limits.epochs - earlier.epochs)
+            request = replace(request, limits=replace(request.limits, epochs=left))
         arguments, run = self._plan(method, request, part)
         steering = _steering_of(request.private)
         plan, package = dict(arguments), package_of_caller()
@@ -181,11 +194,16 @@ class DataCalls:
             check_arguments(arguments, self._cursor.gather)
             _Loop(request.limits, plan).check_after(self._ended)
             limits = self._cursor.limits(request.limits)
-            self._announce(limits)
-            self._loops += 1
             script, is_pass = self._session.script, request.limits == Limits()
+            last = self._last_pass if is_pass and limits.epochs == self._epochs_pass else 0
+            self._session.progress.ask_for(Limits(epochs=last) if last else request.limits)
+            self._announce(limits, last)
+            self._loops += 1
             number, batches = self._loops, loop(limits)
             if not isinstance(request.private, Steering):  # A trainer finds its place by itself.
+                is_first = self._loops == 1 and not self._session.shard
+                if is_first and request.limits.counts_passes and earlier.lacks_epochs:
+                    logger.warning(_EPOCHS_UNKNOWN)
                 number = script.begin(limits, counts_passes=is_pass, accumulate=request.accumulate)
                 batches = script.following(batches, package, method.restore_model)
             yield from _drawing(self._session.draws, batches, f"loop {number}")
@@ -213,11 +231,13 @@ class DataCalls:
 
     def epochs(self, count: int) -> Iterator[int]:
         """Implements `Session.epochs`."""
-        session = self._session
+        session, first = self._session, self._session.progress.earlier.epochs
+        session.progress.ask_for(Limits(epochs=count - first))
         while not session.wind_down.has_halted:
-            if (start := session.script.next_epoch(count, self._cursor.passes)) is None:
+            if (start := session.script.next_epoch(count, self._cursor.passes, first)) is None:
                 session.progress.is_at_limit = True
                 return
+            self._epochs_pass, self._last_pass = start.epoch - first + 1, count - first
             self._cursor.passes = start.passes
             session.draws.skip_to(f"loop {start.loops}")
             yield start.epoch

@@ -113,10 +113,10 @@ class Lifetime(Connection):
         self._tracker: HolderTracker | None = None
         self._sigterm: SigtermNotice | None = None
 
-    def announce(self, limits: Limits) -> None:
+    def announce(self, limits: Limits, last_pass: int = 0) -> None:
         """Reports the limits of a loop that begins, once there is a method. Used by trainers."""
         assert self._method is not None
-        self.progress.limits = limits
+        self.progress.limits, self.progress.last_pass = limits, last_pass
         self.report(rounds_due=self._method.rounds_due)
 
     # --- while it runs ----------------------------------------------------------------------------

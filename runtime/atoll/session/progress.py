@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from atoll.control.progress.work import Earlier
 from atoll.data.batches import Limits
 from atoll.data.same_data import DescribedMethod
 from atoll.data.sites.batches import SiteMethod
@@ -42,6 +43,9 @@ class Progress:
     differed between the island's processes."""
     limits: Limits = field(default_factory=Limits)
     """The round and epoch limits of the current `Session.batches` call."""
+    last_pass: int = 0
+    """The run's passes, if that call is one epoch of `Session.epochs`."""
+    earlier: Earlier = field(default_factory=Earlier)
     is_at_limit: bool = False
     """Whether the last training loop has reached its limit, so that no signal can cut it short."""
     asked: set[Limits] = field(default_factory=set)

@@ -130,10 +130,11 @@ class ScriptLoops:
         """Has a load that has just run repeated after the code that the script runs next."""
         self._loads.append(load)
 
-    def assume_pass(self, epochs: int) -> None:
-        """Takes the job's place from its data, if nothing that was loaded has named one."""
+    def assume_pass(self, epochs: int, earlier: int = 0) -> None:
+        """Takes the job's place from its data, if nothing that was loaded has named one. The run
+        had `earlier` epochs before the job."""
         if self.due is None and epochs:
-            start = Start(epoch=epochs - 1, loops=epochs - 1, passes=epochs - 1)
+            start = Start(epoch=earlier + epochs - 1, loops=epochs - 1, passes=epochs - 1)
             self.due = Place(number=0, limits=Limits(epochs=epochs), start=start)
 
     @property
@@ -222,7 +223,7 @@ class ScriptLoops:
         if self.observer is not None:
             self.observer.on_keep()
 
-    def next_epoch(self, end: int, passes: int) -> Start | None:
+    def next_epoch(self, end: int, passes: int, first: int = 0) -> Start | None:
         """Begins the script's next epoch, or the job's if that is later. Returns None at `end`."""
         if self._start is not None and self._start.loops == self._loops and self._has_stepped:
             raise errors.MisuseError(
@@ -230,7 +231,7 @@ class ScriptLoops:
                 "none; with a loader of your own, end the loop by outer.progress.steps"
             )
         self.has_epochs, self._has_stepped = True, False
-        start = Start(epoch=self._next_epoch, loops=self._loops, passes=passes)
+        start = Start(epoch=max(first, self._next_epoch), loops=self._loops, passes=passes)
         if self.due is not None and self.due.start.epoch > start.epoch:
             start = self.due.start
         if start.epoch >= end:

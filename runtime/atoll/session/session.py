@@ -140,7 +140,8 @@ class Session(Lifetime):
         with self.draws.restoring(has_loops=has_loops):
             is_restored = self._checkpoints.restore_own(saved, self.peer_id.hex())
         if method is not None and (ledger := method.ledger).plan is not None:
-            self.script.assume_pass(ledger.epoch + (not ledgers.at_start(ledger)))
+            passes = ledger.epoch + (not ledgers.at_start(ledger))
+            self.script.assume_pass(passes, self.progress.earlier.epochs)
         self.activity.trains()
         return is_restored
 
@@ -206,7 +207,8 @@ class Session(Lifetime):
         """Yields the job's epochs below `count`. Use it in place of `range(count)`.
 
         After a restart or a join it begins at the job's epoch, so that the code after an epoch runs
-        once. It ends early if this island leaves. Create the training method before the loop.
+        once. It ends early if this island leaves. Create the training method before the loop. If
+        each epoch is one loop over `batches` without a limit, `count` gives the run's length.
         """
         return self._data.epochs(count)
 
@@ -291,7 +293,6 @@ class Session(Lifetime):
             loader=options,
             private=private,
         )
-        self.progress.ask_for(request.limits)
         return self._data.batches(self._method, request)
 
     # --- hooks for methods ------------------------------------------------------------------------
@@ -413,6 +414,7 @@ class Session(Lifetime):
                 used={share.peer.hex(): share.spans for share in used},
                 read={peer.hex(): pieces for peer, pieces in (read or {}).items()},
                 shard=self.shard,
+                is_first=round_ == self.progress.earlier.rounds + 1 > 1,
                 extent=None if method is None else extent_of(method.ledger, method.stream.sources),
             )
         )

@@ -95,9 +95,9 @@ class SmallIslandSession:
         for sibling in self.siblings:
             sibling.report(**fields)
 
-    def announce(self, limits: Limits) -> None:
+    def announce(self, limits: Limits, last_pass: int = 0) -> None:
         for sibling in self.siblings:
-            sibling.announce(limits)
+            sibling.announce(limits, last_pass)
 
     # --- collectives ------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from atoll.control.membership.steering import Order, orders_from
 from atoll.control.progress.clock import work_of
 from atoll.control.progress.report import RoundReport
 from atoll.control.progress.settings import Settings
-from atoll.control.progress.work import Work
+from atoll.control.progress.work import Earlier, Work
 
 RULES = 2
 """The rules of arithmetic that a new job follows. A job keeps those that it began with, and 1 are
@@ -49,6 +49,7 @@ class ProgressState:
         obeyed: The number of the last operator's order that was applied.
         inner: The inner optimizer's and its schedules' settings, as the script made them.
         rules: See `RULES`.
+        earlier: The part of the run that came before the job.
     """
 
     done: Work = field(default_factory=Work)
@@ -61,6 +62,7 @@ class ProgressState:
     obeyed: int = 0
     inner: Settings = field(default_factory=dict)
     rules: int = RULES
+    earlier: Earlier = field(default_factory=Earlier)
 
     def plan_of(self, round_: int) -> RoundPlan:
         """Returns a round's plan. A round without one has the settings of the one before."""
@@ -139,6 +141,7 @@ def to_json(progress_state: ProgressState) -> dict[str, Any]:
         "obeyed": progress_state.obeyed,
         "inner": progress_state.inner,
         "rules": progress_state.rules,
+        **({"earlier": [*progress_state.earlier]} if any(progress_state.earlier) else {}),
     }
 
 
@@ -159,4 +162,5 @@ def from_json(value: Mapping[str, Any]) -> ProgressState:
         obeyed=int(value.get("obeyed", 0)),
         inner=dict(value.get("inner", {})),
         rules=known_rules(value.get("rules", 1)),
+        earlier=Earlier(*map(int, value.get("earlier", ()))),
     )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import astuple, dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from atoll.errors import MisuseError
 from atoll.system.options import one_of
@@ -38,6 +38,18 @@ class Work:
         return Work(
             self.steps - before.steps, self.samples - before.samples, self.tokens - before.tokens
         )
+
+
+class Earlier(NamedTuple):
+    """What a half-done run had done without atoll: its steps as rounds, and its epochs."""
+
+    rounds: int = 0
+    epochs: int = 0
+
+    @property
+    def lacks_epochs(self) -> bool:
+        """Whether a run that counts passes cannot know what part of it was done."""
+        return bool(self.rounds and not self.epochs)
 
 
 def seconds_of(every: object) -> float:

@@ -105,8 +105,9 @@ class RoundController:
 
     @property
     def passes(self) -> int:
-        """The passes after which the running loop ends, or 0."""
-        return self._shared.session.progress.limits.epochs or 0
+        """The passes after which the running loop ends, or the epochs around it; else 0."""
+        progress = self._shared.session.progress
+        return progress.last_pass or progress.limits.epochs or 0
 
     @property
     def has_one_loop(self) -> bool:
@@ -161,9 +162,9 @@ class RoundController:
             each = progress_state.steps_of(self._round, self._shared.script_steps)
             steps.append(progress_state.done.steps + max(0, limits.rounds - self._round) * each)
         if limits.epochs is not None and ledger.plan is not None:
-            samples.append(progress_state.done.samples + ledgers.left_until(ledger, limits.epochs))
+            samples.append(progress_state.done.samples + ledgers.left_until(ledger, self.passes))
         elif limits.epochs is not None and ledger.roster is not None:
-            samples.append(limits.epochs * ledger.roster.samples)  # Streams may have a length.
+            samples.append(self.passes * ledger.roster.samples)  # Streams may have a length.
         least = (min(filter(None, amounts), default=0) for amounts in (steps, samples))
         goal = Work(next(least), next(least), limits.tokens or 0)
         return goal if any(goal) else progress_state.goal

@@ -148,28 +148,25 @@ class FollowingSchedules:
 
     def _length_in_run(self, schedule: Any) -> int:
         """Returns a schedule's steps if they are the whole run's for some number of islands."""
-        controller, length = self._controller, schedules.length_of(schedule)
-        if not length or not (alone := controller.steps_alone()):
+        controller, islands = self._controller, max(1, self._controller.islands)
+        if controller.progress_state.earlier.lacks_epochs or not (
+            alone := controller.steps_alone()
+        ):
             return 0
         if controller.has_one_loop:
-            islands = max(1, round(alone / length))
-            fits = islands <= max(1, controller.islands) and abs(
-                alone / islands - length
-            ) <= self._slack(length)
-            return length if fits else 0
-        alone /= controller.passes or 1
+            for steps in (alone / number for number in range(1, islands + 1)):
+                slack = self._slack(round(steps))
+                length = schedules.length_of(schedule) or schedules.end_near(schedule, steps, slack)
+                if length and abs(steps - length) <= self._slack(length):
+                    return length
+            return 0
+        length, alone = schedules.length_of(schedule), alone / (controller.passes or 1)
         passes = round(length / alone)
-        if controller.islands > 1 and passes and abs(passes * alone - length) <= passes:
+        if islands > 1 and passes and abs(passes * alone - length) <= passes:
             logger.warning(
                 "%s lasts %d steps: %d passes of one island, but %d passes of these %d. If it is "
-                "meant for %d, give one session.batches epochs=%d, and it ends with the job",
-                *(
-                    type(schedule).__name__,
-                    length,
-                    passes,
-                    passes * controller.islands,
-                    controller.islands,
-                ),
+                "meant for %d, loop over session.epochs(%d), and it ends with the job",
+                *(type(schedule).__name__, length, passes, passes * islands, islands),
                 *(passes, passes),
             )
         return 0

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import bisect
+import contextlib
 import copy
 import math
 import warnings
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -17,6 +20,8 @@ from atoll.training.job.heap import instances_of
 
 _SCHEDULED = ("lr", "betas", "momentum")
 """What torch's schedules set in a parameter group."""
+_PLAIN = (FunctionType, partial)
+"""A call of these changes no state that a schedule saves."""
 
 
 def counts_steps(schedule: object) -> bool:
@@ -73,6 +78,22 @@ def length_of(schedule: Any) -> int:
     if is_falling or type(schedule) is kinds.PolynomialLR:
         return int(schedule.total_iters)
     return int(getattr(schedule, "T_max", None) or getattr(schedule, "total_steps", None) or 0)
+
+
+def end_near(schedule: Any, steps: float, slack: float) -> int:
+    """Returns the count near `steps` at which the script's own function stops falling, or 0."""
+    if type(schedule) is not LambdaLR or not isinstance(factor := schedule.lr_lambdas[0], _PLAIN):
+        return 0
+    first = max(2, math.floor(steps - slack))
+    with contextlib.suppress(Exception):  # It may be undefined beyond its end.
+        before, last = factor(first - 2), factor(first - 1)
+        for count in range(first, math.ceil(steps + slack) + 1):
+            if not before > last > (now := factor(count)):
+                break
+            if now <= 0 or factor(count + 1) >= now:
+                return count
+            before, last = last, now
+    return 0
 
 
 def last_count_of(schedule: Any) -> float:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
-from atoll.control.progress.work import Work
+from atoll.control.progress.work import Earlier, Work
 from atoll.data import ledger as ledgers
 from atoll.data.sites.roster import restarted
 from atoll.model.flat.pool import VectorPool
@@ -221,6 +221,9 @@ class RoundState(JobState):
 
     def open_ledger(self, plan: ledgers.Plan) -> None:
         """Assigns a data set's samples to the members of the running round."""
+        if self.ledger.plan is None and (epochs := self.progress_state.earlier.epochs):
+            done = self.progress_state.done + Work(samples=epochs * plan.samples)
+            self.progress_state = replace(self.progress_state, done=done)
         self.ledger = ledgers.opened(self.ledger, plan)
 
     def describe_data(self, content: str) -> None:
@@ -290,12 +293,17 @@ class RoundState(JobState):
         if it is for a different model.
 
         `{"position": position()}` goes on from the model's own parameters instead. In place of the
-        position it may hold the number of steps that the model has had.
+        position it may hold the number of steps that the model has had, and "epoch" their epochs.
         """
         if isinstance(position := state.get("position"), int):
             self.round = -(-position // self.script_steps)
             self.index = self.round * len(self.layout.fragments)
-            self.progress_state = replace(self.progress_state, done=Work(position))
+            if not (isinstance(epochs := state.get("epoch", 0), int) and epochs >= 0):
+                raise errors.MisuseError(
+                    f'the "epoch" of resume_from counts finished epochs, and cannot be {epochs!r}'
+                )
+            earlier = Earlier(self.round, epochs)
+            self.progress_state = replace(self.progress_state, done=Work(position), earlier=earlier)
             return
         if position is not None:
             known = {name: position[name] for name in _POSITION if name in position}
