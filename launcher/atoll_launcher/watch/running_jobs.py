@@ -71,8 +71,8 @@ def find(address: str | None, env: Mapping[str, str]) -> RunningJob:
     jobs = _running()
     if not jobs:
         raise NoJob(
-            "no running job was started in this folder; name its coordinator: HOST:PORT, or set "
-            "ATOLL_COORDINATOR"
+            "no running job was started in this folder by atoll run or atoll up; name its "
+            "coordinator: HOST:PORT, or set ATOLL_COORDINATOR; with certificates, add --tls DIR"
         )
     if len(jobs) > 1:
         names = ", ".join(job.address for job in jobs)

@@ -16,7 +16,10 @@ PROTOCOL_VERSION = 6
 
 JOB_STOPPED = "the job was stopped"
 """Begins the message of `JobStopped`, by which a launcher tells a stop from a failure."""
-COMPLETE = "the job is complete; start a new one to train more"
+COMPLETE = (
+    "the job is complete; start a new one to train more, on the same checkpoints and with another "
+    "--store if it has one"
+)
 
 PeerId = bytes
 """16 random bytes."""
