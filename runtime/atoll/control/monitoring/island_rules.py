@@ -67,7 +67,8 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
     hanging = hanging_members(facts)
     working = [island for island in members if island.work]
     all_hang = len(hanging) == len(members) > 1
-    waits = [island.waited_s for island in members if island.waited_s is not None]
+    # An island reports that it exchanges before its heartbeat says that it waits.
+    waits = [s for island in members for s in (island.waited_s, island.still_s) if s is not None]
     is_exchange_new = min(waits, default=idle_s) < MIN_STALL_S
     if idle_s <= _overdue_s(facts):
         if all_hang:

@@ -207,9 +207,12 @@ def test_a_script_that_has_paused_like_this_before_does_not_hang():
     )
 
 
-@pytest.mark.parametrize(("waited_s", "stands_still"), [(1.0, False), (40.0, True)])
-def test_the_exchange_after_a_long_round_gets_its_own_time(waited_s, stands_still):
-    islands = replace(waiting(0), waited_s=69.0), replace(waiting(1), waited_s=waited_s)
+@pytest.mark.parametrize(
+    ("last", "stands_still"),
+    [({"waited_s": 1.0}, False), ({"still_s": 1.0}, False), ({"waited_s": 40.0}, True)],
+)
+def test_the_exchange_after_a_long_round_gets_its_own_time(last, stands_still):
+    islands = replace(waiting(0), waited_s=69.0), replace(waiting(1), **last)
     assert verdict(replace(WELL, islands=islands, moved_s=NOW_S - 70)).stands_still == stands_still
 
 
