@@ -342,12 +342,14 @@ class IslandCheckpoints:
     def _restore_own(self, saved: Checkpointable, peer: str) -> bool:
         beginning = saved.beginning
         if self._site is None or beginning is None or beginning.round != saved.round:
+            if self._site and self._settings.checkpoint_own and getattr(saved, "is_orphan", False):
+                self._restore_moments(saved, peer, saved.round + 1)
             return False
         found = self._find_own(beginning, peer)
         names = set(self._gatherer.gather(lambda: found and found[1]))
         if found is None or len(names) > 1:
             if self._settings.checkpoint_own and hasattr(saved, "restored_moments"):
-                self._restore_moments(saved, saved.restored_moments, peer)
+                self._restore_moments(saved, peer, saved.round)
             return False
         if problem := self._load_own(saved, saved.restored_own, beginning, *found):
             logger.error(
@@ -359,23 +361,21 @@ class IslandCheckpoints:
             )
         return not problem
 
-    def _restore_moments(self, saved: Checkpointable, adopt: Callable[[], None], peer: str) -> None:
-        """Takes the optimizer's moments from the newest earlier checkpoint that has some for
-        `peer`, and says so. A script that fails stores its last round without them."""
-        earlier = ((point, self._find_own(point, peer)) for point in self._before(saved.round))
+    def _restore_moments(self, saved: Any, peer: str, end: int) -> None:
+        """Takes the optimizer's moments from the newest checkpoint before round `end` that has some
+        for `peer`, and says so. A script that fails stores its last round without them."""
+        earlier = ((point, self._find_own(point, peer)) for point in self._before(end))
         point, found = next((each for each in earlier if each[1]), (None, None))
         chosen = self._gatherer.gather(lambda: found and f"{point} {found[1]}")
         if point is None or found is None or len(set(chosen)) > 1:
             outcome = "its moments start fresh"
-        elif problem := self._load_own(saved, adopt, point, *found):
+        elif problem := self._load_own(saved, saved.restored_moments, point, *found):
             outcome = f"its moments start fresh ({saved.counts} {point.round}: {problem})"
         else:
             outcome = f"it goes on with the moments of {saved.counts} {point.round}"
         if self._settings.shard == 0:
-            logger.warning(
-                "%s %d was stored without this island's optimizer, so %s",
-                *(saved.counts, saved.round, outcome),
-            )
+            what = f"{saved.counts} {saved.round} {'came' if end > saved.round else 'was stored'}"
+            logger.warning("%s without this island's optimizer, so %s", what, outcome)
 
     def _before(self, round_: int) -> list[ResumePoint]:
         """Returns the earlier checkpoints that no rollback has undone, newest first."""

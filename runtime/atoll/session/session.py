@@ -403,22 +403,22 @@ class Session(Lifetime):
             self._metrics.set_if_known("agreement", agreement)
             trained = tokens - previous_tokens
             self._metrics.round_over(round_, loss, trained, round_s=round_s, sync_s=sync_s)
-        method = self._method
-        self.journal(
-            Entry(
-                time_s=time.time(),
-                round=round_,
-                epoch=epoch,
-                data_epoch=data_epoch,
-                digest=digest,
-                used={share.peer.hex(): share.spans for share in used},
-                read={peer.hex(): pieces for peer, pieces in (read or {}).items()},
-                shard=self.shard,
-                is_first=round_ == self.progress.earlier.rounds + 1 > 1,
-                extent=None if method is None else extent_of(method.ledger, method.stream.sources),
-            )
+        self.journal_round(
+            round=round_,
+            epoch=epoch,
+            data_epoch=data_epoch,
+            digest=digest,
+            used={share.peer.hex(): share.spans for share in used},
+            read={peer.hex(): pieces for peer, pieces in (read or {}).items()},
         )
         self.step_over(epoch)
+
+    def journal_round(self, **fields: Any) -> None:
+        """Appends a closed round to the data journal. Used by training methods."""
+        method = self._method
+        fields["is_first"] = fields["round"] == self.progress.earlier.rounds + 1 > 1
+        extent = None if method is None else extent_of(method.ledger, method.stream.sources)
+        self.journal(Entry(time_s=time.time(), shard=self.shard, extent=extent, **fields))
 
     def journal(self, entry: Entry | Restart) -> None:
         """Appends an entry to the data journal, if there is a log folder. Used by replicas."""

@@ -314,9 +314,12 @@ class State:
         # A link that fails may reset its connections, which looks like a crash.
         may_live = reason is Departure.CRASHED and not (peer.is_local or peer.has_failed)
         may_live |= reason is Departure.SILENT
-        if (report := peer.report) and (peer.id in self.views.holders or report.stored_rank):
+        # After an error, the last holder stores its round while the others restart already.
+        is_last = peer.leaving is Departure.CRASHED and self.job.stored and not self.views.holders
+        is_holder = is_last or peer.id in self.views.holders
+        if (report := peer.report) and (is_holder or report.stored_rank):
             # It keeps the round in memory if it is cut off, and stores it as it leaves.
-            saves = reason is Departure.DRAINED and bool(report.stored)
+            saves = is_last or (reason is Departure.DRAINED and report.stored)
             if may_live or saves:
                 self.job.absent[peer.info.island] = report.round
         self._remove_from_island(peer, reason, message)

@@ -107,6 +107,14 @@ def counted(progress_state: ProgressState, reports: Sequence[RoundReport]) -> Pr
     )
 
 
+def skipped(progress_state: ProgressState, steps: int) -> ProgressState:
+    """Adds the steps of a round whose exchange has failed for good, since the scripts' schedules
+    have taken them. The run's last step stays open, so that an exchange still follows."""
+    done, goal = progress_state.done, progress_state.goal
+    steps = min(steps, max(0, goal.steps - done.steps - 1)) if goal.steps else steps
+    return replace(progress_state, done=done + Work(steps))
+
+
 def planned(
     progress_state: ProgressState, rounds: range, chosen: Settings, *, default_steps: int
 ) -> ProgressState:

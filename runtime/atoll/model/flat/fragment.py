@@ -267,7 +267,7 @@ class Fragment:
         """Returns the whole parameters by name, as views of `flat`."""
         return self.named(flat)
 
-    def show(self, flat: torch.Tensor) -> Callable[[], None]:
+    def show(self, flat: torch.Tensor) -> Callable[[], object]:
         """Copies `flat` into the parameters. Returns a function that restores them."""
         import torch
 

@@ -19,7 +19,7 @@ from atoll.model.tensors import local_of
 from atoll.session.siblings import groups_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     import torch
 
@@ -125,10 +125,10 @@ class SlicedFragment(Fragment):
                 tensor.copy_(value)
         mixes[0]()
 
-    def whole(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Assembles the shared parameters by name, fp32 on the host, from this process's vector and
-        the others' last slices. It does not communicate."""
-        result = self.empty()
+    def whole(self, flat: torch.Tensor, *, in_model: bool = False) -> dict[str, torch.Tensor]:
+        """Assembles the shared parameters by name, fp32 on the host or else `in_model`, from this
+        process's vector and the others' last slices. It does not communicate."""
+        result = {n: local_of(x).data for n, x in self._parameters} if in_model else self.empty()
         own: list[tuple[Fragment, torch.Tensor]] = [(self, flat)]
         others = ((other, self._part_of(shard)) for shard, other in self._others.items())
         for part, vector in (*own, *others):
@@ -146,20 +146,11 @@ class SlicedFragment(Fragment):
             for name, parameter in self._parameters
         }
 
-    def show(self, flat: torch.Tensor) -> Callable[[], None]:
+    def show(self, flat: torch.Tensor) -> Callable[[], object]:
         """Writes `whole(flat)` to the model without communicating. Returns an undo function."""
-        import torch
-
-        locals_ = {name: local_of(parameter).data for name, parameter in self._parameters}
-        before = {name: local.to("cpu", copy=True) for name, local in locals_.items()}
-
-        def write(values: Mapping[str, torch.Tensor]) -> None:
-            with torch.no_grad():
-                for name, local in locals_.items():
-                    local.copy_(values[name])
-
-        write(self.whole(flat))
-        return lambda: write(before)
+        before = {name: local_of(x).data.to("cpu", copy=True) for name, x in self._parameters}
+        locals_ = self.whole(flat, in_model=True)
+        return lambda: [local.copy_(before[name]) for name, local in locals_.items()]
 
     # --- internals --------------------------------------------------------------------------------
 

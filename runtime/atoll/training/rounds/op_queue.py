@@ -153,7 +153,7 @@ class OpQueue:
         """Cleans up after an op that failed on all members and left the state unchanged.
 
         A blocking schedule retries the op after the next step. An overlapped one skips it; if the
-        op was to close a round, that round's data shares return to the pool.
+        op was to close a round, that round's data shares return to the pool, and its steps count.
         """
         shared = self._shared
         shared.count_failed_op(staged)

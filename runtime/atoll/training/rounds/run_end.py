@@ -88,8 +88,11 @@ class RunEnd:
                 break
             rounds.advance(None)
             rounds.schedule.finish()
+        is_leaving = rounds.shared.island.any(Topic.LAST_ROUND, rounds.session.leaving)
+        for _ in range(2 * is_leaving):  # With overlap, a joiner sits its first round out.
+            self._end_round_for_joiner()
         rounds.exchange.finish()
-        if not rounds.shared.island.any(Topic.LAST_ROUND, rounds.session.leaving):
+        if not is_leaving or self._is_last_holder():
             rounds.finish_kept()
         rounds.session.script.after_body(rounds.session.save)
 
@@ -114,6 +117,8 @@ class RunEnd:
             yield True
             vote = partial(rounds.shared.island.begin_gather, Topic.LEAVING)
             is_due = wind_down.is_due(self._steps_to_wait, vote)
+            if is_due and rounds.turn == turn and rounds.shared.has_data:
+                self._end_round_for_joiner()
             # After a round, `Session.batches` first looks whether the run is complete.
             if is_due and not (rounds.turn != turn and rounds.shared.has_data):
                 self._halt()
@@ -138,6 +143,21 @@ class RunEnd:
             return math.inf
         return rounds.due - rounds.tally.steps_in_round
 
+    def _is_last_holder(self, *, is_unmet: bool = False) -> bool:
+        """Calls `KeptSync.is_last_holder` in all processes of an island that leaves."""
+        rounds = self._rounds
+        sync = None if rounds.session.wind_down.is_stopped else rounds.server.kept_sync
+        is_last = sync is not None and sync.is_last_holder(is_unmet=is_unmet)
+        return not rounds.shared.island.any(Topic.LAST_ROUND, not is_last)
+
+    def _end_round_for_joiner(self) -> None:
+        """A joiner waits in the op that closes a round, and can fetch the objects only after it."""
+        rounds = self._rounds
+        is_over = rounds.session.progress.limits.reached(rounds.running, rounds.data_epoch)
+        if self._is_last_holder(is_unmet=True) and not (is_over or self.has_reached_limit()):
+            self.end_round()
+            rounds.wait_for_ops()
+
     @property
     def _is_alone(self) -> bool:
         return self._controller.islands <= 1 and len(self._rounds.session.view.ids) == 1
@@ -155,4 +175,6 @@ class RunEnd:
             self.end_round()
         rounds.schedule.finish()
         rounds.exchange.finish()
+        if self._is_last_holder():
+            rounds.finish_kept()
         rounds.session.wind_down.halt(in_mid_round=rounds.tally.steps_in_round > 0)

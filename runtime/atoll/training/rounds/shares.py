@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
+from atoll.control.progress.state import skipped
 from atoll.data import ledger as ledgers
 from atoll.training.rounds import roll_call
 
@@ -85,9 +86,15 @@ class LedgerShares:
 
     def give_back(self) -> None:
         shared = self._shared
-        peers = self.holders(shared.round)
+        peers, view = self.holders(shared.round), shared.session.view
+        steps, _ = ledgers.pace(replace(shared.ledger, ahead=()))
+        steps = steps or shared.progress_state.steps_of(shared.round, shared.script_steps)
+        shared.plan(skipped(shared.progress_state, steps))
         ledger, _ = ledgers.settled(shared.ledger, [0.0] * len(peers))
         shared.assign_next_round(ledger, peers)
+        shared.session.journal_round(  # The audit would miss the round.
+            round=shared.round, epoch=view.epoch, data_epoch=ledger.epoch, digest="", used={}
+        )
 
     def _of(self, round_: int) -> tuple[tuple[ledgers.Share, ...], int]:
         ledger = self._shared.ledger

@@ -149,6 +149,17 @@ def test_a_state_that_may_be_newer_is_awaited_for_a_while(sign):
     assert source(bench) == {"B"}
 
 
+def test_the_last_holder_is_awaited_while_it_stores_its_round_after_an_error():
+    bench = fresh().form("a")
+    bench.send("a", Report(round=14, stored_rank=10), Leave(reason=Departure.CRASHED))
+    bench.wait(0.2, beating="a")
+    bench.all_fenced("a", 1)
+    bench.all_installed("a", 2)
+    bench.disconnect("a")
+    boot(bench, "b", 10)
+    assert (source(bench), bench.status().wait.islands) == (set(), ("a",))
+
+
 @pytest.mark.parametrize("is_known", [True, False])
 def test_an_island_whose_connection_broke_is_awaited_unless_it_is_known_to_be_dead(is_known):
     bench = fresh().form("ab")

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 import atoll
 from atoll.control.progress import report
 from atoll.control.progress.clock import fraction_of, steps_until, work_of
+from atoll.control.progress.state import ProgressState, skipped
 from atoll.control.progress.work import Work
 from atoll.errors import MisuseError
 
@@ -177,3 +178,9 @@ def test_an_invalid_change_is_refused(changes, words):
         outer = METHODS["streaming"](session, model, torch.optim.SGD(model.parameters(), lr=1))
         with pytest.raises(MisuseError, match=words):
             outer.change(**changes)
+
+
+@pytest.mark.parametrize(("goal", "steps"), [(0, 24), (100, 24), (24, 23), (20, 20)])
+def test_a_skipped_round_counts_its_steps_except_the_runs_last(goal, steps):
+    before = ProgressState(done=Work(20, 160), goal=Work(goal))
+    assert skipped(before, 4).done == Work(steps, 160)

@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -183,3 +184,68 @@ def test_all_processes_copy_from_the_same_island():
         first = pool.submit(process, 0, [dead, alive])
         second = pool.submit(process, 1, [alive, alive])
         assert first.result() is second.result() is alive
+
+
+def test_an_average_that_has_arrived_outlives_its_only_holder(monkeypatch, caplog):
+    """It arrives while the joiner waits for the end of a round, in which the holder dies."""
+    recorder, may_arrive, arrived, fetch = Recorder(), [], [], KeptDownloads._fetch
+
+    def fetch_slowly(*arguments, **options):
+        while "may_send" in options and not may_arrive:
+            time.sleep(0.01)
+        kept = fetch(*arguments, **options)
+        arrived.extend([kept] * ("may_send" in options))
+        return kept
+
+    def on_step(job, island, round_, step):
+        recorder.on_step(job, island, round_, step)
+        if island is job.islands[0] and (round_, step) == (2, 3):
+            job.join_now(island)
+        if island is job.islands[0] and (round_, step) == (6, 3):
+            time.sleep(1.0)  # of the simulated clock
+            may_arrive.append(True)
+            while not arrived:
+                time.sleep(0.01)
+            island.die()
+
+    for constant in ("LARGE_BYTES", "UNDO_BYTES"):
+        monkeypatch.setattr(f"atoll.training.job.extra_state.kept.{constant}", LARGE_BYTES // 2)
+    monkeypatch.setattr("atoll.training.job.extra_state.kept_downloads._PATIENCE_S", 0.1)
+    monkeypatch.setattr("atoll.training.job.extra_state.resting._OFFER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(KeptDownloads, "_fetch", fetch_slowly)
+    run_job(recorder.make(ALL["diloco"]), rounds=10, founders=1, on_step=on_step)
+    [said] = [text for text in caplog.messages if text.startswith("keep:")]
+    begins, was = map(int, re.fullmatch(r"\D+(\d+)\D+(\d+), .*: average", said).groups())
+    assert recorder.seen["b"][begins, 1][1] == recorder.seen["a"][was, 1][1] > 0
+
+
+def joiner_of_nobody():
+    """Returns a joiner whose holders are gone. It keeps a teacher and a schedule."""
+    session, keep = MagicMock(shard=0, shards=1), MagicMock(names=("teacher", "schedule"))
+    session.view.ids, keep.too_large = [session.peer_id], ["teacher"]
+    return KeptSync(session, MagicMock(), keep, resting=MagicMock(), place=2)
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+@pytest.mark.parametrize("how", [{"left_out": ("teacher",)}, {"resting": {"teacher": "0f"}}])
+def test_a_joiner_that_begins_the_job_names_the_objects_that_it_lacks(how, attempts, caplog):
+    sync, fields = joiner_of_nobody(), {"left_out": (), "numbers": [], "data": torch.empty(0)} | how
+    sync._with_state = KeptSnapshot(round=5, island="a", objects={"schedule": {}}, **fields)
+    sync.after_state()
+    for _ in range(attempts):  # An outage makes it enter again.
+        sync.seed(None)
+    sync.begin(5, [], trains=True)
+    assert caplog.messages == ["keep: round 5 begins without teacher, which start fresh"]
+
+
+def test_a_joiner_that_was_to_begin_the_job_fetches_the_objects_of_a_holder_that_is_back():
+    (sync := joiner_of_nobody()).seed(None)
+    sync.after_state()
+    assert sync.is_missing
+
+
+def test_a_joiner_that_has_got_no_object_by_the_end_of_the_loop_says_so(caplog):
+    joiner_of_nobody().finish(5, [], ())
+    assert caplog.messages == [
+        "keep: the loop has ended before these objects came: teacher, schedule"
+    ]

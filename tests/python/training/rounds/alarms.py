@@ -71,6 +71,7 @@ class Alarms:
             and site
             and (self._was_lost(site[1]) or self._has({"drain"}, site[1])),
             "stored without this island's optimizer": self.has_resumed,
+            "came without this island's optimizer": any(map(self._was_lost, "abc")),
             "goes on with other bits": self.has_resumed,
             "was set during the run": self._has({"orders"}) and self._has(_ENDS_ALL | _ENDS),
             "That checkpoint is pinned": not history.shares_disk

@@ -30,10 +30,11 @@ from functools import partial
 from pathlib import Path
 from types import FunctionType
 
+import full_size_histories as full_size
 import restart_seeds
 import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 from combinations import METHODS
-from job_histories import WITH_MISHAPS, drawn, run
+from job_histories import WITH_MISHAPS, Fault, drawn, run
 from mishaps import MISHAPS
 
 import atoll
@@ -61,6 +62,13 @@ _SEEDS = [*_WITH_MISHAPS[:: len(METHODS)], *range(0, 116, len(METHODS)), *range(
 _SEEDS += [*_WITH_MISHAPS[2:112:8], *_WITH_MISHAPS[7:64:8]]
 """The methods take turns: `Auto` is the first, `DiLoCo` the third, `StreamingDiLoCo` the last."""
 OF_AUTO = [seed for seed in dict.fromkeys(_SEEDS) if drawn(seed).method == "Auto"]
+_OF_TWO_PROCESSES = full_size.History(
+    faults=(Fault(kind="outage", round=2, island="b", delay_s=25.0),),
+    processes=2,
+    kept="reference",
+    link_bits_per_s=10e9,
+)
+"""In the others an island is one process, which has nobody to agree with."""
 HISTORIES = {
     **{f"rounds {seed}": partial(run, drawn(seed)) for seed in _SEEDS},
     **{f"restarts {seed}": partial(restart_seeds.run, seed) for seed in range(0, 64, 4)},
@@ -68,6 +76,7 @@ HISTORIES = {
         f"membership {at}": lambda at=at: [*map(simulate, range(at, at + 10))]
         for at in range(0, 130, 10)
     },
+    "full size": partial(full_size.run, _OF_TWO_PROCESSES),
 }
 
 

@@ -174,6 +174,7 @@ class Job(logging.Handler):
         self.costs = Costs(self.host.scheduler, self.scale, self._check_plan)
         self.islands, self.methods, self.starts = {}, {}, Counter()
         self.peaks, self.waited_s, self.versions = Counter(), Counter(), []
+        self.waited_at_end_s = Counter()
         self.older = {}  # the round that a joiner's warning names, by island and first round
         self._in_step, self._trained_in = {}, {}  # since when, and the last round with a share
         self._is_disturbed = self._is_over = self._is_followed = self._is_refused = False
@@ -570,18 +571,22 @@ class Job(logging.Handler):
         ):
             for name in self._in_step:
                 outer = self.methods[name]
-                if outer.round == self.history.rounds and self.history.kept == "average":
-                    continue  # Its last value cannot travel before the training is over.
+                is_over = outer.round == self.history.rounds and self.history.kept == "average"
+                waits = self.waited_at_end_s if is_over else self.waited_s
                 if name in self._trained_in and not outer.rounds.server.kept_sync.is_missing:
-                    self.waited_s[name] += outer.rounds.session._has_state
-            history = self.history
-            # A joiner replays the exchanges that were in flight as it entered the view.
-            each = history.params * 0.6 / self._rate
-            most_s = STEP_S + self._entries * each
-            for name, waited_s in self.waited_s.items():
-                text = f"{name} has waited {waited_s} s for transfers, and may wait {most_s:.0f} s"
-                self._require(waited_s <= most_s, "no waiting", text)
+                    waits[name] += outer.rounds.session._has_state
+            self._check_waits(self.waited_s, 0.6)
+            # An average's last value cannot travel before the training is over, and the job is not
+            # complete before each script has it. So this wait costs no step, and ends no job later.
+            self._check_waits(self.waited_at_end_s, 2.0)
         self.host.scheduler.after(1.0, self._watch_waits)
+
+    def _check_waits(self, waits: Counter, bytes_per_param: float) -> None:
+        """Allows one step, and the time of so many bytes on the link for each joiner."""
+        most_s = STEP_S + self._entries * self.history.params * bytes_per_param / self._rate
+        for name, waited_s in waits.items():
+            text = f"{name} has waited {waited_s} s for transfers, and may wait {most_s:.0f} s"
+            self._require(waited_s <= most_s, "no waiting", text)
 
 
 def run(history: History, say=lambda *words: None) -> Job:

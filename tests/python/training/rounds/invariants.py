@@ -67,7 +67,7 @@ OUTLASTS_AN_OUTAGE = (
     r"resting\.(_attachments|_keep)$",
     r"kept_sync\.(_attachments|_captured|_undo|_latest|_keep)$",
     # The round of the outage, which tells whether the island's own objects are outdated.
-    r"kept_sync\.(_left_at|_is_new)$",
+    r"kept_sync\.(left_at|_is_new)$",
 )
 """The only fields of these parts in which an island that comes back may differ from a new one. A
 field that is added to a part must therefore be reset in its `drop_work`, or be named here."""
@@ -164,11 +164,14 @@ class Invariants(logging.Handler):
                 self._rounds[island] = entry.round
                 self._reported = max(self._reported, entry.round)
 
-        self._say(island, f"commits round {entry.round} in view {entry.epoch}")
+        session = island in self.methods and self.methods[island].rounds.session
+        is_skipped = session and session._reporter.now.round != entry.round  # Its exchange failed.
+        verb = "skips" if is_skipped else "commits"
+        self._say(island, f"{verb} round {entry.round} in view {entry.epoch}")
         self._journals[island].append(entry)
         self.round = entry.round if self._counts(entry) else self.round
         self._check_samples(island)
-        if island not in cut_off and self._host.machine is not None:
+        if island not in cut_off and self._host.machine is not None and not is_skipped:
             self._host.scheduler.after(_REPORT_S, note_reported)
 
     def watch_objects(self, island: str, schedule, average, tag, own_lr: float) -> None:
@@ -320,6 +323,8 @@ class Invariants(logging.Handler):
         holders = [name for name in others if self.is_in(name) and self._has_the_jobs(name)]
         holders += ["an island that has finished"] * (average.made_as in self._left_behind)
         self._require(not holders, "kept objects", f"{island}: {warning}; {holders} had them")
+        is_true = "fresh" not in warning or "average" not in warning or not average.rounds
+        self._require(is_true, "no false alarm", f"{island}: {warning}; its average has trained")
         self._origins |= {average.origin} if "fresh" in warning else set()
         self._warned_of.add(round_)
 

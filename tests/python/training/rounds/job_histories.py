@@ -35,6 +35,7 @@ from atoll import errors
 from atoll.control.membership.steering import Order
 from atoll.storage.checkpoint import rollbacks
 from atoll.training.rounds.serving import past_steps
+from atoll.training.rounds.serving.joining.sweep import Sweep
 from atoll.training.rounds.state.shared import RoundState
 from in_memory.host import Host
 
@@ -95,6 +96,8 @@ class History:
     packing_s: float = 0.0
     publishing_s: float = 0.0
     """How long it takes to pack one, and to hash a state before it is served."""
+    asking_s: float = 0.0
+    """How long a joiner takes to ask for the past steps that it has seen listed."""
     shares_disk: bool = True
     """Whether all islands have one location for checkpoints."""
     has_wrong_clocks: bool = False
@@ -195,6 +198,7 @@ class Job(Mishaps):
             patch.setattr("atoll.training.rounds.device_mean.chunks", _small_chunks)
             patch.setattr("atoll.session.metrics.IslandMetrics.serve", lambda *_: 0)
             self._slow_down(past_steps, "packed_rows", self.history.packing_s)
+            self._slow_down(Sweep, "_fetch_pieces", self.history.asking_s)
             self._slow_down(RoundState, "publish", self.history.publishing_s)
             for _ in range(self.history.founders):
                 self._start(self._new_name())

@@ -27,6 +27,7 @@ from atoll.control.progress.stability import warn_if_unstable
 from atoll.control.rpc.client import ControlClient
 from atoll.storage.checkpoint.local import LocalDraft
 from atoll.training.job.operator_commands import PAUSED
+from atoll.training.rounds.serving.joining.sweep import Sweep
 from atoll.training.rounds.serving.server import StateServer
 from in_memory.host import Stream
 from in_memory.threads import Process, current_task
@@ -63,9 +64,16 @@ def _with_quorum(history, fault) -> dict:
     return _of_auto(history, fault, options={"sync_every": 5, "quorum": 1}, rounds=30)
 
 
-def _with_defaults_left_out(history, fault) -> dict:
+def _delayed(history, fault, **fields) -> dict:
+    """`DiLoCo` gets its results a round late. Other methods cover blocking rounds."""
     also = {"overlap": "delayed", "outer_lr": 0.2} if history.method == "DiLoCo" else {}
-    return _plain(history, fault, also, rounds=14, keeps_schedule=True, shares_disk=False)
+    return _plain(history, fault, also, **fields)
+
+
+def _with_a_notice(history, fault) -> dict:
+    is_short = fault.delay_s < 0.1
+    fields = {"settings": {"leave_s": 4.0}, "speeds": (0.2,)} if is_short else {}
+    return _delayed(history, fault, founders=1, rounds=14, **fields)
 
 
 MISHAPS = {
@@ -76,7 +84,7 @@ MISHAPS = {
     "drain": _usual,
     "slow_disk": lambda *_: {"settings": {"metrics_port": 0}},
     "misuse": partial(_plain, rounds=14, keeps_schedule=True, also={"private": True}),
-    "own_ways": _with_defaults_left_out,
+    "own_ways": partial(_delayed, rounds=14, keeps_schedule=True, shares_disk=False),
     "drift": lambda history, fault: _of_auto(
         history, replace(fault, round=0), also={"codec": "int8_minmax"}
     ),
@@ -85,10 +93,10 @@ MISHAPS = {
     "absent_site": partial(
         _plain, shares_disk=False, rounds=24, coordinator={"return_patience_s": 7.0}
     ),
-    "stall": partial(_plain, settings={"op_timeout_s": 2.0}, rounds=20),
+    "stall": partial(_delayed, settings={"op_timeout_s": 2.0}, rounds=20),
     "straggler": _with_quorum,
-    "handover": partial(_plain, method="DiLoCo", options={}, founders=1, delay_s=0.01, rounds=16),
-    "orphan": partial(_plain, founders=1, shares_disk=True, keeps_schedule=True),
+    "handover": _with_a_notice,
+    "orphan": partial(_delayed, founders=1),
     "after_end": partial(_plain, rounds=6),
     "slow_joiner": partial(_of_auto, width=_WIDE, founders=1, rounds=30, shares_disk=False),
     "slow_return": partial(_of_auto, width=_WIDE, founders=3, rounds=16, shares_disk=True),
@@ -287,15 +295,16 @@ class Mishaps:
 
     def _stall(self, fault) -> None:
         """A script hangs for longer than the others wait. They say so, and all start again. Before
-        that, scripts with blocking rounds catch the error once, and repeat the exchange."""
-        if not self.checks.methods["a"].rounds.schedule.overlaps:
-            self.tries_again, self._stalls["b"] = {*"ab"}, 6.0
-            self._wait_until(lambda: not self.tries_again, "told: of no time-out")
-            self._start("c")
-            self._wait_until(lambda: self.checks.is_in("c"), "a joiner gets no state afterwards")
-            self._wait_for_rounds(3)
+        that, the scripts catch the error once, and the exchange is repeated or skipped."""
+        self.tries_again, self._stalls["b"] = {*"ab"}, 6.0
+        self._wait_until(lambda: not self.tries_again, "told: of no time-out")
+        self._start("c")
+        self._wait_until(lambda: self.checks.is_in("c"), "a joiner gets no state afterwards")
+        self._wait_for_rounds(3)
         self._stalls["b"] = 6.0
         self._note("kill", *self.processes)
+        # One may restart in time to get the state from the last member, and become its orphan.
+        self.checks.alarms.expected += ["continuing from this island's own weights"]
         self._errors_due |= dict.fromkeys(
             self.processes, "timed out after 2 s in which the job made no"
         )
@@ -312,33 +321,45 @@ class Mishaps:
         self._wait_until(lambda: all(map(self.checks.is_in, "bc")), "the joiners are not let in")
         self._wait_for_rounds(2, 3.0)
         self._wait_until(lambda: self.checks.methods["c"].steps_taken, "the joiner does not train")
+        self._stalls["b"] = 3.0  # The others reach the pause without it.
         self._orders(fault)
 
     def _handover(self, fault) -> None:
-        """The only member is drained as a joiner enters, and stays until that has the objects."""
+        """The only member is drained as a joiner enters, and stays until that has the objects.
+        Its notice may be too short for the rest of its round."""
         self._start("b")
         self._wait_until(lambda: self.checks.is_in("b"), "the joiner is not let in", every_s=0.01)
+        time.sleep(self._random.choice([0, 0, 2 * fault.delay_s]))
         self._drain(fault)
         self._wait_for_rounds(2)
         assert self.checks.average_of("b").origin == 1, "kept objects: the large ones are fresh"
 
     def _orphan(self, fault) -> None:
-        """The only member dies when a joiner has just got its state, with the small objects."""
+        """The only member dies when a joiner has just got its state, with the small objects, or
+        soon after it has entered the view."""
+        is_in_view = self._random.random() < 0.5
 
         def adopt_and_kill(server, manifest, adopt=StateServer.adopt) -> None:
             adopt(server, manifest)
-            if current_task().process.name == "b" and self.starts["a"] == 1:
+            if current_task().process.name == "b" and self.starts["a"] == 1 and not is_in_view:
                 self._stop("a")
 
         self.host.scheduler.patch.setattr(StateServer, "adopt", adopt_and_kill)
         self.checks.alarms.expected += ["continuing from this island's own weights"]
         self._note("kill", "a")
         self._start("b")
+        if is_in_view:
+            self._wait_until(lambda: self.checks.is_in("b"), "it is not let in", every_s=0.01)
+            time.sleep(self._random.choice([0, 3 * fault.delay_s]))
+            self._stop("a")
         self._wait_until(lambda: "a" not in self.processes, "the joiner gets no state")
         self._start("a", 1.0)  # The job waits for it if it has committed a later round.
         self._wait_until(lambda: self.checks.is_in("b"), "the joiner does not go on")
         self._wait_for_rounds(1)
         assert self.checks.tags["b"].origin == 1, "kept objects: the small ones are fresh"
+        is_stored = self.history.shares_disk and not is_in_view
+        is_fresh = self.checks.average_of("b").origin != 1
+        assert not (is_stored and is_fresh), "kept objects: a checkpoint has the large ones"
 
     def _after_end(self, fault) -> None:
         """Two islands enter while the members store their last round. One has an older state, which
@@ -383,10 +404,21 @@ class Mishaps:
         self._start("c")
 
     def _slow_return(self, fault) -> None:
-        """An island starts again, and finds most of the state in a checkpoint."""
+        """An island starts again, and finds most of the state in a checkpoint. Its links are reset
+        as it first asks for the steps since."""
+        patch, read = self.host.scheduler.patch, Sweep._read_lists
+
+        def reset_and_read(sweep):
+            patch.setattr(Sweep, "_read_lists", read)
+            for holder in sweep._source.holders:
+                sweep._source.collectives.engine.link_down(holder, "reset")
+            return read(sweep)
+
+        patch.setattr(Sweep, "_read_lists", reset_and_read)
         self._stop("b")
         lost_in = self.checks.round
         self._wait_until(lambda: max(self.checks.stored(), default=0) > lost_in + 1, "not stored")
+        self._wait_for_rounds(1)
         fetched = self._fetch_slowly("b", 2.0)
         assert fetched < _STATE_BYTES / 2, f"no waiting: it has fetched {fetched} bytes"
 

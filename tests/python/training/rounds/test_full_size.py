@@ -51,6 +51,12 @@ def test_a_joiner_stays_within_the_plan(own):
     run(own)
 
 
+def test_a_constraint_takes_its_copies_from_the_budget():
+    """They are files on a large host. DDP's processes assemble no further model."""
+    job = run(replace(FOLLOWER, projects=True, is_ddp=True))
+    assert "projected.py" in job.peaks_of["disk"]
+
+
 def keeps_abandoned_parcels(patch):
     patch.setattr(Serving, "_forget", lambda *_, **__: None)
     patch.setattr(Serving, "_is_full", lambda *_: False)

@@ -112,6 +112,11 @@ class KeptDownloads:
             del self._by_place[place]
         return kept
 
+    def arrived(self, place: int) -> KeptSnapshot | None:
+        """Returns the last large snapshot of a place if it is complete, without asking anybody."""
+        download = self._by_place.get(place)
+        return download.flight.result() if download and download.flight.done() else None
+
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         """Encloses fetches beside which no op could run. They never raise OnItsWay."""

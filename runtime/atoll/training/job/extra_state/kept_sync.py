@@ -99,7 +99,7 @@ class KeptSync:
         self._round = 0
         self._late: frozenset[PeerId] = frozenset()
         self._comparisons = 0  # within the island; used as the tag
-        self._left_at: int | None = None  # the round of its objects, until a member supplies them
+        self.left_at: int | None = None  # the round of its objects, until a member supplies them
         self._previewed: Place | None = None  # of the last objects that `_preview` has loaded
         self._with_state: KeptSnapshot | None = None  # until the shared state has arrived too
 
@@ -109,8 +109,9 @@ class KeptSync:
         self.resting.load_slices_later(kept)
         is_undoing, kept = kept is None, kept or self._latest
         if not is_undoing or self._is_new:  # After an outage it still has its own.
-            lacking = self._missing if kept is None else kept.left_out
-            self.unseeded = tuple(name for name in lacking if name in self._missing)
+            due = self._missing or self.unseeded  # An outage may make it begin twice.
+            lacking = due if kept is None else (*kept.left_out, *kept.resting)
+            self.unseeded = tuple(name for name in lacking if name in due)
         if kept is not None and self._session.sibling.is_first:
             self._keep.load(kept, self._session.island)
             ahead = [name for name in self._keep.too_large if not kept.has_whole(name)]
@@ -121,22 +122,25 @@ class KeptSync:
                     *(kept.round, named(ahead) or _UNNAMED),
                 )
         self._missing, self._latest = (), None
-        self._left_at = self._left_at if is_undoing else None
+        self.left_at = self.left_at if is_undoing else None
 
     def before_state(self, holders: Sequence[PeerId], round_: int) -> None:
         """Fetches the small objects ahead of the shared state of `round_`. The holders may end
-        their script as soon as they have given that."""
+        their script as soon as they have given that. With overlap, they are a round further."""
         if self._missing and round_:
             with self.resting.downloads.waiting():
-                self._with_state = self._newest(_is_small, holders) or self._with_state
+                kept = self._newest(lambda one: _is_small(one) and one["round"] <= round_, holders)
+                self._with_state = kept or self._with_state
 
     def after_state(self) -> None:
         """Called when the shared state has arrived from other islands."""
         kept, self._with_state = self._with_state, None
+        if self._is_new:  # It may have been about to begin the job when a holder came back.
+            self._missing, self.unseeded = self._keep.names, ()
         if kept is not None:
-            self._latest, self._left_at = kept, kept.round
+            self._latest, self.left_at = kept, kept.round
         elif self._missing:
-            self._left_at = self._left_at or 0
+            self.left_at = self.left_at or 0
 
     def begin(
         self, round_: int, members: Sequence[PeerId], *, trains: bool, idle: Collection[PeerId] = ()
@@ -201,8 +205,9 @@ class KeptSync:
             if (own in idle or own not in members) and not self._missing:
                 # Its next loop begins without samples, and the others' objects move on meanwhile.
                 self._missing, self._lacks_large = self._keep.names, False
-        if self.lacks_large and self._latest and not self._session.shard:
-            names = named(self._latest.left_out) or _UNNAMED
+        has_none = self._is_new and round_ and not self._latest and named(self._missing)
+        if (has_none or (self.lacks_large and self._latest)) and not self._session.shard:
+            names = named(self._latest.left_out if self._latest else self._missing) or _UNNAMED
             logger.warning("keep: the loop has ended before these objects came: %s", names)
 
     def round_closed(self, *, trained: Iterable[PeerId], late: Iterable[PeerId]) -> None:
@@ -214,7 +219,7 @@ class KeptSync:
         `round_` on. If the job has waited, its own snapshot of that round is the job's."""
         own = [kept for kept in self._undo if kept.round <= round_]
         self._latest = own[-1] if own else self._latest
-        self._left_at = round_ if self._left_at is None else self._left_at
+        self.left_at = round_ if self.left_at is None else self.left_at
         self._missing, self._captured = self._keep.names, ()
         self._has_sat_out = self._lacks_large = False
         self._members, self._comparisons, self._undo = frozenset(), 0, ()
@@ -230,6 +235,13 @@ class KeptSync:
         trained = self._members - self._owed
         return not self._missing and not trained.issuperset(self._others())
 
+    def is_last_holder(self, *, is_unmet: bool) -> bool:
+        """Returns whether the large objects would be lost with this island, because only joiners
+        stay. With `is_unmet`, none of those may have begun a round that serves them."""
+        others, met = self._others(), self._members if is_unmet else self._members - self._owed
+        may_be = others and self._keep.has_large and not self._missing and met.isdisjoint(others)
+        return bool(may_be) and not any(self._serves(peer, _is_own) for peer in others)
+
     def undoing(self, round_: int) -> KeptSnapshot | None:
         """Returns the snapshot from the start of a round, with the large objects that it has."""
         return next((kept for kept in self._undo if kept.round == round_), None)
@@ -237,7 +249,7 @@ class KeptSync:
     def mark_loaded(self) -> None:
         """Records that all objects already hold the job's state, so none is fetched."""
         self.resting.load_slices_later(None)
-        self._missing, self._left_at, self.unseeded = (), None, ()
+        self._missing, self.left_at, self.unseeded = (), None, ()
 
     def note_loaded_by_script(self, names: Collection[str]) -> None:
         """Takes the objects that came from the same file as `resume_from`."""
@@ -298,15 +310,15 @@ class KeptSync:
 
     def _check_return(self, round_: int) -> None:
         """Reports an island that has got the job's model, and only older objects."""
-        left_at, observer = self._left_at, self._session.script.observer
+        left_at, observer = self.left_at, self._session.script.observer
         if left_at is not None and round_ > left_at and observer is not None:
             observer.on_outdated(named(self._keep.names))
-        self._left_at = left_at if self._missing else None
+        self.left_at = left_at if self._missing else None
 
     def _preview(self, served: KeptSnapshot | None) -> None:
         """Loads the job's small objects while this island does not train. They tell its script
         where the job is, and the code between two loops may need them."""
-        self._left_at = None if served else self._left_at
+        self.left_at = None if served else self.left_at
         if (newest := served or self._agreed(lambda: self._latest)) is None:
             return
         self._latest, self._lacks_large = newest, bool(newest.left_out)
@@ -348,8 +360,10 @@ class KeptSync:
                 self._has_sat_out = True
                 self._preview(kept)
                 return
-        kept = kept or self._agreed(lambda: self._latest)
-        self._left_at = self._left_at if kept is not None and kept is self._latest else None
+        if kept is None:  # The holders are gone, but a large snapshot may have come in time.
+            whole = self._agreed(partial(self.resting.downloads.arrived, self._place_of_large))
+            kept = self._agreed(lambda: self._latest) or whole
+        self.left_at = self.left_at if kept is not None and kept is self._latest else None
         fresh = [*self._missing, *self._session.script.kept]
         if kept is not None:
             load, island = self._keep.load, self._session.island

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from atoll.model.constraints import Limits
     from atoll.model.copies import WeightCopies
     from atoll.training.rounds.state.shared import RoundState
+    from atoll.transport.state.budget import HostBudget
 
 Tensors = dict[str, torch.Tensor]
 
@@ -41,7 +42,7 @@ def theta_of(siblings: Sequence[RoundState]) -> Tensors:
 @contextlib.contextmanager
 def shown(siblings: Sequence[RoundState], copies: WeightCopies) -> Iterator[None]:
     """Gives the model the projected shared parameters for a while, without communicating."""
-    trained = siblings[0].layout.trained
+    shared, layout, trained = siblings[0], siblings[0].layout, siblings[0].layout.trained
 
     def write(values: Mapping[str, torch.Tensor]) -> None:
         for name, value in values.items():
@@ -50,9 +51,15 @@ def shown(siblings: Sequence[RoundState], copies: WeightCopies) -> Iterator[None
     remote.read(trained.values())
     with copies.set_aside():
         project = copies.constraints.for_shared_weights()
-        before = {name: local_of(x).data.to("cpu", copy=True) for name, x in trained.items()}
+        before = _copied({name: local_of(x).data for name, x in trained.items()}, shared.budget)
         try:
-            write(theta_of(siblings))
+            if layout.resharded is not None:
+                write(theta_of(siblings))
+            elif layout.sliced:  # Each process would otherwise assemble a whole model.
+                for fragment, state in zip(layout.sliced, shared.state.current, strict=True):
+                    fragment.whole(state.host["theta"], in_model=True)
+            else:
+                write(layout.whole(state.host["theta"] for state in shared.state.current))
             project()
             yield
         finally:
@@ -85,7 +92,8 @@ class ProjectedTheta:
     def refresh(self) -> None:
         """Runs the script's function on theta now, because a checkpoint or a follower's version may
         be taken later in any thread. All processes of the island call it."""
-        shared, sibling, changed = self._shared, self._shared.session.sibling, {}
+        shared, sibling = self._shared, self._shared.session.sibling
+        changed: Tensors = {}
         settings = shared.session.settings  # Any job with a coordinator may get a follower.
         is_read = settings.checkpoint_urls or settings.coordinator
         if self._copies.constraints.project is None or not is_read:
@@ -93,12 +101,13 @@ class ProjectedTheta:
         with contextlib.ExitStack() as stack:
             sibling.together(shared, lambda all_: stack.enter_context(shown(all_, self._copies)))
             for fragment, state in shared.by_fragment():
-                fragment.gather(flat := state.home["theta"].new_empty(fragment.numel))
-                thetas = fragment.named(state.host["theta"])
+                fragment.gather(flat := _like({"flat": state.home["theta"]}, shared.budget)["flat"])
+                thetas, own = fragment.named(state.host["theta"]), {}
                 for name, values in fragment.named(flat).items():
                     in_model = values.to(shared.layout.trained[whole_name(name)].dtype)
                     if (new := _merged(thetas[name], in_model)) is not None:
-                        changed[name] = new
+                        own[name] = values.copy_(new)
+                changed |= own if len(own) == len(thetas) else _copied(own, shared.budget)
             sibling.once(stack.close)
         self._changed = shared.index, changed
 
@@ -111,7 +120,7 @@ class ProjectedTheta:
             return theta | changed, ready
         latest = self._copies.constraints.latest
         limits = {name: one for name in theta if (one := latest.get(whole_name(name)))}
-        new = {name: torch.empty_like(theta[name]) for name in limits}
+        new = _like({name: theta[name] for name in limits}, self._shared.budget)
         lock = threading.Lock()
 
         def project() -> None:
@@ -131,6 +140,18 @@ class ProjectedTheta:
         zeros = layout.strips[name].band.of(limits.zeros) if name in layout.strips else limits.zeros
         rows = (fragment.rows_of({name: zeros}) for fragment in layout.fragments)
         return replace(limits, zeros=next(one[name] for one in rows if name in one))
+
+
+def _like(tensors: Tensors, budget: HostBudget) -> Tensors:
+    """Returns host tensors of the same shapes and dtypes, in one buffer from the budget."""
+    sizes = [(one.nbytes // 64 + 1) * 64 for one in tensors.values()]  # Each is aligned.
+    parts = budget.zeros(sum(sizes), is_awaited=True).split_with_sizes(sizes) if sizes else ()
+    pairs = zip(tensors.items(), parts, strict=True)
+    return {name: part.view(x.dtype)[: x.numel()].view(x.shape) for (name, x), part in pairs}
+
+
+def _copied(tensors: Tensors, budget: HostBudget) -> Tensors:
+    return {name: one.copy_(tensors[name]) for name, one in _like(tensors, budget).items()}
 
 
 def _merged(theta: torch.Tensor, projected: torch.Tensor) -> torch.Tensor | None:

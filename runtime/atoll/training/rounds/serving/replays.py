@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 from atoll.system.accelerator.host_memory import copied
 from atoll.training.rounds.serving.joining.intake import Intake
 from atoll.training.rounds.serving.past_steps import PastSteps
-from atoll.transport.state.budget import HostBudget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -52,20 +51,16 @@ class Replays:
         self._shared, self._exchange, self._step = shared, exchange, step
         self._session, self._attachments = shared.session, attachments
         self._right_of_way = right_of_way
-        siblings = -(-self._session.shards // self._session.sibling.processes)
-        # Three versions, a residual, and two turns of DDP's slices (docs/size/planning.md).
-        each = 3 * 4 * len(shared.kinds) + 4 + 8 * bool(shared.layout.sliced)
-        self.budget = HostBudget(self._session.settings, each * shared.layout.numel, siblings)
         self._past: PastSteps | None = None
         self._intake = Intake()
 
     def enable(self, codec: str | None) -> None:
         """Called by an exchange whose results, sent in `codec`, can be replayed."""
-        if self._shared.is_identical:
-            whole = 4 * len(self._shared.kinds) * self._shared.layout.numel
-            self._past = PastSteps(self._attachments, codec, most_bytes=whole, budget=self.budget)
+        if (shared := self._shared).is_identical:
+            whole = 4 * len(shared.kinds) * shared.layout.numel
+            self._past = PastSteps(self._attachments, codec, most_bytes=whole, budget=shared.budget)
             if whole > _LARGE_STATE_BYTES:
-                self._shared.state.limit_versions(self._attachments.drop_former)
+                shared.state.limit_versions(self._attachments.drop_former)
 
     @property
     def is_enabled(self) -> bool:

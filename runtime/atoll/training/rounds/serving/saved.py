@@ -99,7 +99,7 @@ class SavedRounds(SavedState):
             self._layout.resharded.check_kept(keep)
         self.kept = KeptObjects(keep, inner, self._session.script.load_again)
         self._register_own_state(masters)
-        self.open_round = OpenRound(shared, tally, ops, self.kept, server.replays.budget)
+        self.open_round = OpenRound(shared, tally, ops, self.kept, shared.budget)
         self._has_changed = False  # whether the script's settings differ from the checkpoint's
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
@@ -127,7 +127,7 @@ class SavedRounds(SavedState):
                 replicas=max(1, len(replicas)),
                 sibling=self._session.sibling,
                 masters=masters,
-                budget=self._server.replays.budget,
+                budget=self.shared.budget,
                 slices=self._server.kept_slices,
                 again=self._session.script.load_again,
             )
@@ -255,7 +255,7 @@ class SavedRounds(SavedState):
             kinds=self.shared.kinds,
             settings=self.shared.step_settings,
             means=None if self._projected.is_active else self._server.replays.plain_steps,
-            budget=self._server.replays.budget,
+            budget=self.shared.budget,
         )
 
     def restoring(self, values: dict[str, Any]) -> Targets:
@@ -406,6 +406,14 @@ class SavedRounds(SavedState):
         if self._session.settings.checkpoint_urls and not self.is_own_ahead:
             self._own.restore_model()
             self.open_round.restore_model()
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether the holders were lost after giving the model, and before the kept objects."""
+        sync = self._server.kept_sync
+        if sync is None or sync.is_missing or sync.left_at is None or not self.round:
+            return False
+        return self.shared.island.any(Topic.STATE, bool(sync.unseeded))
 
     def restored_moments(self) -> None:
         sync = self._server.kept_sync

@@ -85,7 +85,7 @@ class StateServer:
         self._inner_settings = inner_settings
         if kept is not None:
             after = 1 + self._state.buffers
-            session, beside, budget = self._session, self._attachments, self.replays.budget
+            session, beside, budget = self._session, self._attachments, self.shared.budget
             start = Background("atoll-kept").start
             downloads = KeptDownloads(
                 session, budget, start, after=after, most_bytes=kept.most_bytes

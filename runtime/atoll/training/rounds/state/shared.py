@@ -25,6 +25,7 @@ from atoll.training.rounds.state.attached_model import AttachedModel
 from atoll.training.rounds.state.layout import Layout
 from atoll.training.rounds.state.outer_device import device_for
 from atoll.training.rounds.state.outer_state import OuterState, StateBuffer
+from atoll.transport.state.budget import HostBudget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -108,6 +109,10 @@ class RoundState(JobState):
         """Set if rounds run chunk by chunk (`atoll.training.rounds.chunks`)."""
         self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
         self.layout, self.fragments, self.kinds = layout, len(layout.fragments), kinds
+        siblings = -(-session.shards // session.sibling.processes)
+        # Three versions, a residual, and two turns of DDP's slices (docs/size/planning.md).
+        each = 3 * 4 * len(kinds) + 4 + 8 * bool(layout.sliced)
+        self.budget = HostBudget(session.settings, each * layout.numel, siblings)
         self.state = OuterState(
             [fragment.numel for fragment in layout.fragments],
             kinds,
