@@ -575,15 +575,14 @@ class Job(logging.Handler):
                 waits = self.waited_at_end_s if is_over else self.waited_s
                 if name in self._trained_in and not outer.rounds.server.kept_sync.is_missing:
                     waits[name] += outer.rounds.session._has_state
-            self._check_waits(self.waited_s, 0.6)
+            self._check_waits(self.waited_s, STEP_S)
             # An average's last value cannot travel before the training is over, and the job is not
             # complete before each script has it. So this wait costs no step, and ends no job later.
-            self._check_waits(self.waited_at_end_s, 2.0)
+            average_s = 2 * self.history.params / self._rate
+            self._check_waits(self.waited_at_end_s, STEP_S + self._entries * average_s)
         self.host.scheduler.after(1.0, self._watch_waits)
 
-    def _check_waits(self, waits: Counter, bytes_per_param: float) -> None:
-        """Allows one step, and the time of so many bytes on the link for each joiner."""
-        most_s = STEP_S + self._entries * self.history.params * bytes_per_param / self._rate
+    def _check_waits(self, waits: Counter, most_s: float) -> None:
         for name, waited_s in waits.items():
             text = f"{name} has waited {waited_s} s for transfers, and may wait {most_s:.0f} s"
             self._require(waited_s <= most_s, "no waiting", text)
