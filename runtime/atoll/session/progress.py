@@ -59,6 +59,9 @@ class Progress:
     def count_tokens(self, tokens: int) -> None:
         self.tokens += tokens
 
+    def go_on_from(self, earlier: Earlier) -> None:
+        self.earlier = earlier
+
     def restart_round_clock(self) -> None:
         """Keeps a pause out of the running round's time."""
         self.began_s = time.monotonic()

@@ -25,7 +25,7 @@ def test_processes_of_an_island_report_its_tokens_together(shards):
         _reporter=SimpleNamespace(now=SimpleNamespace(tokens=96)),
         _metrics=None,
         _method=None,
-        journal=lambda entry: None,
+        journal_round=lambda **fields: None,
         step_over=lambda epoch: None,
     )
     for _ in range(shards):

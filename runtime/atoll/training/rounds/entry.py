@@ -48,7 +48,7 @@ class Entry:
         if resume_from is not None:
             saved.resume_from(resume_from)
         session.comeback.enter(self._attach, self._rejoin)
-        session.progress.earlier = rounds.shared.progress_state.earlier
+        session.progress.go_on_from(rounds.shared.progress_state.earlier)
         rounds.exchange.on_joined()
         if rounds.exchange.moves_unchanged() and not session.shard:
             script.constraints.watch_for_drift()
