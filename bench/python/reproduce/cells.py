@@ -83,6 +83,11 @@ class Cell:
         return f"{self.task.name}-{self.steps}-link{self.link}{more}" + "-kills" * self.kills
 
     @property
+    def exchanges_every_step(self) -> bool:
+        """Such a cell did worse than fewer rounds, which a power of the rounds cannot describe."""
+        return self.link < 1
+
+    @property
     def seeds(self) -> range:
         return range(3 if self.steps / self.link <= _MOST_SEEDED else 1)
 

@@ -330,7 +330,10 @@ def warning_of(steps, exchange_s, step_s=4.0, **options):
     return AutoPolicy(numel=8 * 10**9, largest=1 / 32, **options).too_few_rounds(state, 4)
 
 
-def test_a_run_with_too_few_rounds_is_told_its_factor_and_a_link_that_helps():
+def test_a_run_with_too_few_rounds_is_told_its_factor_and_a_link_that_helps(monkeypatch):
+    assert "No link would halve the extra tokens" in warning_of(600, 128)
+    monkeypatch.setattr("atoll.methods.auto.token_factor.SCALE", 1.67)
+    monkeypatch.setattr("atoll.methods.auto.token_factor.DECAY", 0.31)  # a law with which one does
     said = warning_of(600, 128)
     rounds, faster = re.search(r"about (\d+) rounds.* link of (\S+) Gbit/s instead", said).groups()
     assert f"{token_factor(int(rounds), 4):.1f} times the tokens" in said

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from atoll.control.progress.settings import Settings
 from atoll.methods.auto import recipe
-from atoll.methods.auto.token_factor import DECAY, token_factor
+from atoll.methods.auto import token_factor as law
 
 _BLIND_ROUNDS = 3
 """These rounds of one step are planned before an exchange has been timed."""
@@ -76,12 +76,12 @@ def shortfall(run: recipe.Situation) -> Shortfall | None:
     """Returns what a run lacks, or None if it has enough rounds or a link can hardly add any."""
     planned = [*stretches(run, {})]
     rounds = sum(count for _, count in planned)
-    factor = token_factor(rounds, run.islands)
+    factor = law.token_factor(rounds, run.islands)
     hours = factor * (1 + waited_steps(planned, run.exchange_steps, run.fragments) / run.length)
     if hours < _COSTLY or run.length < _FEWEST_STEPS * rounds:
         return None
     found = Shortfall(rounds=rounds, token_factor=factor, sooner=run.islands / hours)
-    if (wanted_steps := run.length / rounds / math.pow(2, 1 / DECAY)) < 1:
+    if (wanted_steps := run.length / rounds / math.pow(2, 1 / law.DECAY)) < 1:
         return found
     middle, faster = replace(run, step=math.ceil(run.length / 2)), 1.0
     while (

@@ -109,7 +109,7 @@ def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
         json.loads(line) for one in files for line in one.read_text().splitlines()
     )
     points = {}
-    for cell in cells.CELLS:
+    for cell in (one for one in cells.CELLS if not one.exchanges_every_step):
         if seeds := [one for seed in cell.seeds if (one := known.measure(cell, seed))]:
             factor = geometric_mean(one.factor.value for one in seeds)
             points[cell] = Point(rounds=seeds[0].rounds, islands=cell.islands, factor=factor)
