@@ -17,6 +17,7 @@ pytestmark = pytest.mark.processes
 EPOCHS, BATCH = 4, 16
 STEPS = EPOCHS * len(DATA) // BATCH
 HALF = {"position": STEPS // 2, "epoch": EPOCHS // 2}
+UNTIMED = {"sync_every": 4, "delay_steps": 0, "exchange_steps": 1}
 
 
 def cosine(step, steps=STEPS):
@@ -37,7 +38,7 @@ def script(make, resume_from=None, *, in_one_call=False, leaves_after=None):
         inner = torch.optim.AdamW(model.parameters(), lr=0.01)
         schedule = make(inner)
         schedules.step_to(schedule, (resume_from or {}).get("position", 0))
-        outer = atoll.Auto(session, model, inner, sync_every=4, resume_from=resume_from)
+        outer = atoll.Auto(session, model, inner, resume_from=resume_from, **UNTIMED)
         limit = {"epochs": EPOCHS} if in_one_call else {}
         for epoch in [None] if in_one_call else session.epochs(EPOCHS):
             for batch in session.batches(DATA, batch_size=BATCH, **limit):
