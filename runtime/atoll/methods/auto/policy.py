@@ -48,6 +48,8 @@ class AutoPolicy:
     given: Settings = field(default_factory=dict)
     budget: float | None = None
     normalizes: bool = True
+    warms_up: bool = True
+    """False for sparse gradients: islands step in other rows, which an average only shortens."""
     is_known: bool = True
     has_quorum: bool = False
     assumed_steps: float | None = None
@@ -83,7 +85,7 @@ class AutoPolicy:
                 {**self.first, **progress_state.plan_of(round_ - 1).changed},
                 round_,
             ]
-        memory.setdefault("warms_up", "sent" not in memory)
+        memory.setdefault("warms_up", self.warms_up and "sent" not in memory)
         agreement = median_low(memory["agreement"] or [1.0])
         measured = agreement, islands, progress_state.steps_of(round_ - 3, 1)
         memory["gain"] = recipe.steady_gain(*measured, memory.get("gain"))
