@@ -138,7 +138,7 @@ class Auto(Method):
             given=given,
             budget=budget,
             normalizes=kind_of(inner).normalizes,
-            warms_up=type(inner).__name__ != "SparseAdam",
+            warms_up=not kind_of(inner).is_sparse,
             is_known=not unknown,
             has_quorum=quorum is not None,
             assumed_steps=exchange_steps,
