@@ -15,6 +15,7 @@ import pytest
 from factor import Factor, Law, Point, Run, fit, token_factor
 
 from atoll.methods.auto import token_factor as shipped
+from atoll.methods.planning import loss_cost
 
 
 def site_of(*losses: float) -> list[Run]:
@@ -109,10 +110,14 @@ def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
         json.loads(line) for one in files for line in one.read_text().splitlines()
     )
     points = {}
-    for cell in (one for one in cells.CELLS if not one.exchanges_every_step):
+    for cell in cells.CELLS:
         if seeds := [one for seed in cell.seeds if (one := known.measure(cell, seed))]:
             factor = geometric_mean(one.factor.value for one in seeds)
             points[cell] = Point(rounds=seeds[0].rounds, islands=cell.islands, factor=factor)
+    for one in points.values():
+        slowest = loss_cost.auto_cost(islands=one.islands, rounds=one.rounds).high
+        assert one.factor <= loss_cost.tokens_for_loss(slowest)
+    points = {cell: one for cell, one in points.items() if not cell.exchanges_every_step}
     law = fit([one for cell, one in points.items() if cell.is_fitted])
     assert law.decay == pytest.approx(shipped.DECAY, abs=0.005)
     assert law.scale == pytest.approx(shipped.SCALE, abs=0.05)

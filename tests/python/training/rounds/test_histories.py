@@ -57,7 +57,8 @@ its share of the weight. If that share then grows sixfold, the next update retur
 @pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS)))
 def test_a_history_with_a_mishap_keeps_the_invariants(seed, request):
     if seed == UNEVEN_WEIGHTS:
-        request.applymarker(pytest.mark.xfail(raises=AssertionError, reason="see UNEVEN_WEIGHTS"))
+        known = pytest.mark.xfail(raises=AssertionError, reason="see UNEVEN_WEIGHTS", strict=True)
+        request.applymarker(known)
     run(drawn(seed))
 
 
