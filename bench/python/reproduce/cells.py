@@ -83,18 +83,15 @@ class Cell:
         return f"{self.task.name}-{self.steps}-link{self.link}{more}" + "-kills" * self.kills
 
     @property
-    def exchanges_every_step(self) -> bool:
-        """Such a cell did worse than fewer rounds, which a power of the rounds cannot describe."""
-        return self.link < 1
-
-    @property
     def seeds(self) -> range:
         return range(3 if self.steps / self.link <= _MOST_SEEDED else 1)
 
     def trial(self, lr: float, seed: int) -> Trial:
+        # Fragments hide nothing of an exchange that blocks, and each costs processor time.
+        whole = {"fragments": 1} if self.link < 1 else {}
         arm = Arm(
             method="Auto",
-            options={"exchange_steps": self.link},
+            options={"exchange_steps": self.link, **whole},
             islands=self.islands,
             inner=self.task.inner,
             apart=self.apart,

@@ -102,20 +102,15 @@ def _laws(measured: Sequence[tuple[Cell, Sequence[Measurement]]]) -> str:
     """Fits the law with the root of the rounds, and with any power. A bound enters neither half."""
     fitted: list[Point] = []
     tested: list[Point] = []
-    longer: list[Point] = []
     for cell, seeds in measured:
         if (mean := _mean([one.factor for one in seeds])) and not mean.bound:
             rounds = fmean(one.rounds for one in seeds)
             point = Point(rounds=rounds, islands=cell.islands, factor=mean.value)
             (fitted if cell.is_fitted else tested).append(point)
-            longer += [point] * (cell.is_fitted and not cell.exchanges_every_step)
-    ways: list[tuple[str, float | None, list[Point]]] = [("given", 0.5, fitted)]
-    ways += [("fitted", None, fitted)]
-    ways += [("fitted without rounds of one step", None, longer)] * (longer != fitted)
     rows = [
-        [name, _formula(law), _errors(law, points), _errors(law, tested)]
-        for name, decay, points in ways
-        if (law := fit(points, decay=decay))
+        [name, _formula(law), _errors(law, fitted), _errors(law, tested)]
+        for name, decay in (("given", 0.5), ("fitted", None))
+        if (law := fit(fitted, decay=decay))
     ]
     titles = "power of the rounds | law | error in the half *fit* | error in the half *test*"
     return markdown_table(titles, rows) if rows else "Too few cells have a factor to fit the law.\n"

@@ -148,13 +148,15 @@ def test_the_lead_comes_with_the_momentum():
     [
         (30, {}, True),
         (1, {}, True),
-        (0.01, {}, False),
+        (0.01, {}, True),
+        (0.01, {"warms_up": False}, False),
+        (30, {"warms_up": False}, True),
         (30, {"given": {"inner_gain": 1}}, False),
         (30, {"is_known": False}, False),
         (30, {"speeds": [1]}, False),
     ],
 )
-def test_adam_is_damped_where_islands_drift_apart(cost, options, is_damped):
+def test_adam_is_damped_on_any_link_but_a_stored_job_keeps_its_steps(cost, options, is_damped):
     rounds = rounds_of(2400, cost, largest=1 / 16, **options)
     assert ("fresh" in rounds[len(rounds) // 2]) == is_damped
 
@@ -324,27 +326,37 @@ def test_a_job_that_began_without_a_warm_up_gets_none():
     assert plan["inner_gain"] * outer_gain(plan) == pytest.approx(2, rel=0.01)
 
 
-def warning_of(steps, exchange_s, step_s=4.0, **options):
+def warning_of(steps, exchange_s, step_s=4.0, islands=4, **options):
     memory = {"exchanges": [[exchange_s, 2.125]] * 3, "steps": {"a": [step_s]}}
     state = ProgressState(done=Work(steps=9), goal=Work(steps=steps), memory=memory)
-    return AutoPolicy(numel=8 * 10**9, largest=1 / 32, **options).too_few_rounds(state, 4)
+    return AutoPolicy(numel=8 * 10**9, largest=1 / 32, **options).too_few_rounds(state, islands)
 
 
-def test_a_run_with_too_few_rounds_is_told_its_factor_and_a_link_that_helps(monkeypatch):
-    assert "No link would halve the extra tokens" in warning_of(600, 128)
-    monkeypatch.setattr("atoll.methods.auto.token_factor.SCALE", 1.67)
-    monkeypatch.setattr("atoll.methods.auto.token_factor.DECAY", 0.31)  # a law with which one does
-    said = warning_of(600, 128)
-    rounds, faster = re.search(r"about (\d+) rounds.* link of (\S+) Gbit/s instead", said).groups()
-    assert f"{token_factor(int(rounds), 4):.1f} times the tokens" in said
-    assert "instead of 200 Mbit/s" in said
-    better = len(rounds_of(600, 32 * 0.2 / float(faster), largest=1 / 32))
-    assert 0.4 < (token_factor(better, 4) - 1) / (token_factor(int(rounds), 4) - 1) < 0.55
-    assert "no faster than one of them" in warning_of(200, 128)
+def hours_of(steps, cost):
+    """Counts tokens and waiting in the rounds that the policy really chooses."""
+    rounds = rounds_of(steps, cost, largest=1 / 32)
+    waited = forecast.waited_steps([(one, 1) for one in rounds], cost, 32)
+    return token_factor(len(rounds), 4) * (1 + waited / steps)
 
 
-def test_a_run_whose_rounds_cannot_get_much_shorter_is_promised_no_link():
-    assert "No link would halve the extra tokens" in warning_of(160, 28)
+@pytest.mark.parametrize(("steps", "cost"), [(200, 32), (600, 32), (600, 128), (2400, 300)])
+def test_a_run_with_too_few_rounds_is_told_its_factor_and_a_link_that_helps(steps, cost):
+    said = warning_of(steps, 4 * cost)
+    assert f"{token_factor(int(re.search(r'about ([0-9]+) rounds', said)[1]), 4):.1f} times" in said
+    better, now = (
+        float(rate) * {"M": 1, "G": 1000}[unit]
+        for rate, unit in re.findall(r"(\S+) (.)bit/s", said)
+    )
+    assert now == pytest.approx(200 * 32 / cost, rel=0.05)
+    least = token_factor(steps, 4)
+    left = (hours_of(steps, cost * now / better) - least) / (hours_of(steps, cost) - least)
+    assert 0.4 < left < 0.55
+    assert ("no faster than one of them" in said) == (hours_of(steps, cost) > 4 / 1.1)
+
+
+@pytest.mark.parametrize("islands", [2, 8, 64])
+def test_the_link_is_not_blamed_for_what_many_islands_cost(islands):
+    assert warning_of(150_000, 128, islands=islands) is None
 
 
 def test_a_long_run_a_brief_one_and_chosen_rounds_get_no_such_warning():

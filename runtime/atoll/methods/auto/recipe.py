@@ -64,10 +64,12 @@ _LEAD = 1.25
 """Two bits keep 0.88 of a normal vector, and a Delta is rounded twice. Error feedback brings the
 rest a round late, which an outer momentum makes costly."""
 FRESH_PART, _DAMPED_STEPS = 0.25, 4
-"""See `job.inner_rules`. Shorter rounds leave an island's model little time to drift."""
+"""See `job.inner_rules`. Damping begins with the round that has this step. A job that release 0.4
+began has it only in rounds of so many steps, because damping lengthens a step by a third."""
 GAINS = (1.0, 1.2, 1.4, 1.67, 2.0)
 """The steady gains, at most a fifth apart. There are few, since a compiled optimizer is compiled
-anew for each weight decay. The last is that of four islands; larger ones are not measured."""
+anew for each weight decay. The last is that of four islands. Eight would need 2.8, which lowered
+their loss by 0.5 % in 200 rounds, and raised it by 0.9 % in 50."""
 _STICKY = 0.75
 """A steady gain stays until the measured one has gone this part of the way to another."""
 
@@ -139,7 +141,8 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
     if fixed_gain != 1:
         inner = _inner_gains(lost if now.normalizes else 1.0, rate, momentum, given)
         inner["inner_gain"] = round(inner["inner_gain"] * warm_up(now, usual), 3)
-        inner |= {FRESH: FRESH_PART} if now.islands > 1 and steps >= _DAMPED_STEPS else {}
+        is_damped = now.islands > 1 and now.step * now.warms_up + steps >= _DAMPED_STEPS
+        inner |= {FRESH: FRESH_PART} if is_damped else {}
     return {
         "sync_every": steps,
         "delay_steps": delay,

@@ -1,18 +1,18 @@
 """The law for the tokens that `Auto`'s islands need to reach a loss, over those of one site. Pure.
 
 docs/evidence/results.md has the jobs that it is fitted on, and a test compares the constants with
-their results. It does not hold for rounds of one step, which needed more tokens.
+their results.
 """
 
 from __future__ import annotations
 
 import math
 
-SCALE = 0.65
-DECAY = 0.12
-ERROR = 0.22
+SCALE = 0.5
+DECAY = 0.05
+ERROR = 0.24
 """No measured factor is more than 1 + ERROR times the law's, or so many times less."""
-MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 803), 459_392
+MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 4800), 459_392
 """The jobs' numbers of islands, their fewest and most rounds, and their largest model."""
 
 

@@ -117,7 +117,6 @@ def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
     for one in points.values():
         slowest = loss_cost.auto_cost(islands=one.islands, rounds=one.rounds).high
         assert one.factor <= loss_cost.tokens_for_loss(slowest)
-    points = {cell: one for cell, one in points.items() if not cell.exchanges_every_step}
     law = fit([one for cell, one in points.items() if cell.is_fitted])
     assert law.decay == pytest.approx(shipped.DECAY, abs=0.005)
     assert law.scale == pytest.approx(shipped.SCALE, abs=0.05)
