@@ -16,10 +16,8 @@ _MOMENTS = 200
 """Later the rules are evaluated about this many times in a run."""
 _OP_S = 0.007
 """The loop's own work for the exchange of one fragment, by `make bench-waiting`."""
-_COSTLY = 1.5
-"""A run is short of rounds if it takes this many times the GPU hours of one site."""
-_FEWEST_STEPS = 4
-"""With shorter rounds, the link is not what a run lacks."""
+_COSTLY = 0.2
+"""A run is short of rounds if it takes this part longer than on a link without limits."""
 
 Stretch = tuple[Settings, int]
 """The settings of some rounds in a row, and their number."""
@@ -63,30 +61,32 @@ class Shortfall:
 
     Attributes:
         sooner: How many times sooner the islands reach a loss than one of them.
-        faster: How many times faster a link must be to halve the extra tokens, if any can.
+        faster: How many times faster a link must be to halve the time that the link adds.
     """
 
     rounds: int
     token_factor: float
     sooner: float
-    faster: float | None = None
+    faster: float
 
 
 def shortfall(run: recipe.Situation) -> Shortfall | None:
-    """Returns what a run lacks, or None if it has enough rounds or a link can hardly add any."""
-    planned = [*stretches(run, {})]
-    rounds = sum(count for _, count in planned)
-    factor = law.token_factor(rounds, run.islands)
-    hours = factor * (1 + waited_steps(planned, run.exchange_steps, run.fragments) / run.length)
-    if hours < _COSTLY or run.length < _FEWEST_STEPS * rounds:
+    """Returns what a run's link costs it in tokens and waiting, or None if that is little."""
+    rounds, hours = _rounds_and_hours(run, faster=1.0)
+    least = law.token_factor(run.length, run.islands)
+    if hours < (1 + _COSTLY) * least:
         return None
-    found = Shortfall(rounds=rounds, token_factor=factor, sooner=run.islands / hours)
-    if (wanted_steps := run.length / rounds / math.pow(2, 1 / law.DECAY)) < 1:
-        return found
-    middle, faster = replace(run, step=math.ceil(run.length / 2)), 1.0
-    while (
-        recipe.round_steps(replace(middle, exchange_steps=run.exchange_steps / faster))
-        > wanted_steps
-    ):
+    faster = 1.1
+    while _rounds_and_hours(run, faster)[1] > (hours + least) / 2:
         faster *= 1.1
-    return replace(found, faster=faster)
+    factor = law.token_factor(rounds, run.islands)
+    return Shortfall(rounds=rounds, token_factor=factor, sooner=run.islands / hours, faster=faster)
+
+
+def _rounds_and_hours(run: recipe.Situation, faster: float) -> tuple[int, float]:
+    """Returns a run's rounds on a link so many times `faster`, and its GPU hours over a site's."""
+    exchange_steps = run.exchange_steps / faster
+    planned = [*stretches(replace(run, exchange_steps=exchange_steps), {})]
+    rounds = sum(count for _, count in planned)
+    waiting = waited_steps(planned, exchange_steps, run.fragments) / run.length
+    return rounds, law.token_factor(rounds, run.islands) * (1 + waiting)

@@ -148,14 +148,12 @@ class AutoPolicy:
             return None
         rate = self._bytes(recipe.COARSE, islands) / (cost * step_s)
         pays = f"reach it {found.sooner:.1f} times sooner than one of them"
-        link = "No link"
-        if found.faster:
-            link = f"A link of {link_rate(rate * found.faster)} instead of {link_rate(rate)}"
         return (
             f"this run has only about {found.rounds:,} rounds on its link. Expect its {islands} "
             f"islands to need {found.token_factor:.1f} times the tokens of one site for the same "
             f"loss, and to {pays if found.sooner >= 1.1 else 'be no faster than one of them'}. "
-            f"{link} would halve the extra tokens (docs/size/planning.md)"
+            f"A link of {link_rate(rate * found.faster)} instead of {link_rate(rate)} would halve "
+            "the time that the link adds (docs/size/planning.md)"
         )
 
     def _with_codec(
