@@ -198,11 +198,11 @@ def too_few(facts: JobFacts) -> Iterator[Finding]:
     else:
         text = f"Waits for {needed}, since {since}"
     names = {island.name for island in present}
-    lost = [
-        island for island in facts.supervised.values() if island.name not in names and island.error
-    ]
-    if lost:
+    absent = [island for island in facts.supervised.values() if island.name not in names]
+    if lost := [island for island in absent if island.error]:
         text += f"; {lost[0].name}: {lost[0].error}"
+    elif lost := [island for island in absent if island.returns]:
+        text += f"; the script of {lost[0].name} has not joined yet"
     yield Finding(
         kind="few",
         level=Level.ALARM,

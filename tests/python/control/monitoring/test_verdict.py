@@ -72,6 +72,16 @@ FAULTS: Mapping[str, tuple[dict[str, Any], str, str]] = {
         "Waits for 3 islands, 2 are here, since 02:14",
         "atoll run --join coord:7000 SCRIPT",
     ),
+    "a script that is still loading": (
+        {
+            "stage": Stage.WAITING,
+            "round": 0,
+            "islands": (island(0), island(1)),
+            "supervised": {"island-2": SupervisedIsland(name="island-2")},
+        },
+        "Waits for 3 islands, 2 are here, since 02:14; the script of island-2 has not joined yet",
+        "atoll logs island-2",
+    ),
     "an island that is started again and again": (
         {
             "supervised": {
@@ -194,6 +204,7 @@ def test_only_a_job_that_trains_nothing_stands_still():
     assert still == {
         "a hanging script",
         "too few islands to begin",
+        "a script that is still loading",
         "an exchange that does not end",
         "nobody left",
     }
