@@ -97,13 +97,20 @@ def departure_name(reason: int) -> str:
         return f"reason {reason}"
 
 
+def departure_error(status: pb.StatusReply, departed: pb.Departed) -> str:
+    """Returns the error with which an island's script ended, if that is why the island left."""
+    last = next((one for one in status.supervised if one.island == departed.island), None)
+    if last is None or (last.state == "running" and departed.reason == pb.DEPARTURE_FINISHED):
+        return ""  # A script that runs on after its loop has only the error of an earlier start.
+    return last.error
+
+
 def departures(status: pb.StatusReply, now_s: float) -> dict[str, str]:
     """Returns when and why each absent island left. Times are in the form of `time_tag`."""
     present = {peer.info.island for peer in status.peers}
-    errors = {entry.island: entry.error for entry in status.supervised}
     return {
         entry.island: f"left at {time_tag(now_s - entry.ago_s)}: "
-        + (errors.get(entry.island) or departure_name(entry.reason))
+        + (departure_error(status, entry) or departure_name(entry.reason))
         for entry in status.departed
         if entry.island not in present
     }

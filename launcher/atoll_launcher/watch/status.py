@@ -16,7 +16,7 @@ from atoll.control.trust.identity import Identity
 from atoll.system.config import format_address
 from atoll_launcher import exit_codes
 from atoll_launcher.watch.headline import render_verdict
-from atoll_launcher.watch.observer import departure_name, fetch_status
+from atoll_launcher.watch.observer import departure_error, departure_name, fetch_status
 from atoll_launcher.watch.plain import decimal, scaled, scaled_bytes
 from atoll_launcher.watch.table import Column, fit_table, plain_console
 from atoll_launcher.watch.verdict import hanging_islands, local_verdict
@@ -226,13 +226,11 @@ def _inner_line(status: pb.StatusReply) -> str:
 def _departure_lines(status: pb.StatusReply) -> list[str]:
     """Returns a line for each departed island, the latest first, with its error if known."""
     present = {peer.info.island for peer in status.peers}
-    exits = {entry.island: entry for entry in status.supervised if entry.ended_s}
     lines = []
     for entry in reversed(
         [entry for entry in status.departed if entry.island not in present][-MAX_DEPARTED:]
     ):
-        last_exit = exits.pop(entry.island, None)
-        why = (last_exit.error if last_exit is not None else "") or entry.message
+        why = departure_error(status, entry) or entry.message
         reason = departure_name(entry.reason)
         lines.append(f"{entry.island} left {span(entry.ago_s)} ago ({reason}): {why}")
     return lines

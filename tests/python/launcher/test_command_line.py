@@ -161,6 +161,13 @@ def test_status_shows_the_applied_values_beside_the_scripts(coordinator, run_cli
     assert "inner optimizer: lr 0.002 (script 0.004), weight_decay 0.1\n" in out
 
 
+def test_status_does_not_explain_a_good_end_by_an_earlier_error(coordinator, run_cli):
+    coordinator.status.supervised.add(island="island-9", state="running", error="bad", ended_s=1)
+    out = run_cli("status", coordinator.address)[1]
+    assert "island-9 left" in out
+    assert "bad" not in out
+
+
 def test_status_of_a_stalled_job_shows_the_verdict_and_exits_with_7(coordinator, run_cli):
     finding = pb.Finding(kind="still", level="alarm", text="No round for 70 s", advice="x")
     coordinator.status.verdict.CopyFrom(
