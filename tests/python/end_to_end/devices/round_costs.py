@@ -70,6 +70,8 @@ class Pair(Job):
             while outer.round < ROUNDS:
                 outer.step()
                 if outer.just_synced and device == "cuda":
+                    if thread := outer.rounds.ops.thread:  # Its ops count in this round.
+                        thread.start(lambda: None).result()
                     outer.rounds.shared.state.write_back()()
                     island.rounds[outer.round] = torch.cuda.stand_in.counts.copy()
             outer.finish()

@@ -74,8 +74,7 @@ MOST_COSTS = {
     "auto": (17.0, 0.54, 0.41, 15, 482),
     "auto, paged": (5.0, 32.54, 12.41, 47, 482),
     "auto, fragments": (2.8, 32.54, 12.43, 89, 488),
-    # An op in flight may be counted in either of two rounds.
-    "auto, strips": (2.65, 34.6, 13.3, 236, 646),
+    "auto, strips": (2.65, 32.54, 12.48, 220, 608),
     "sparse": (16.2, 0.06, 0.1, 12, 30),
     "sparse, late": (20.2, 0.06, 0.1, 12, 31),
 }
