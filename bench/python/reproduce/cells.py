@@ -19,8 +19,8 @@ from studies import ARMS, Arm, Scale, Trial
 
 SHORTEST_STEPS = 75
 """All runs have this many steps times a power of two."""
-_MOST_SEEDED = 320
-"""A cell has three seeds if its link carries the model at most so many times, in 300 rounds."""
+_MOST_SEEDED = 1000
+"""A cell has three seeds if its link carries the model at most so many times."""
 _NOISY_STEPS = 600
 """Up to this length a seed changes the loss more than a learning rate does, so three choose it."""
 _MOST_HALVINGS = 6
