@@ -319,6 +319,13 @@ def test_short_rounds_a_lone_island_and_sgd_have_no_warm_up(steps, facts):
     assert recipe.warm_up(now, steps) == 1
 
 
+@pytest.mark.parametrize("step", [10, 100, 900, 5000])
+def test_a_run_of_unknown_length_may_end_soon_and_gets_no_warm_up(step):
+    now = recipe.Situation(islands=4, step=step, total_steps=None, exchange_steps=10)
+    plan = recipe.choose(now, {})
+    assert plan["inner_gain"] * outer_gain(plan) == pytest.approx(2, rel=0.01)
+
+
 def test_a_job_that_began_without_a_warm_up_gets_none():
     stored = {"sent": 9, "gain": 2.0, "agreement": [0.5], "exchanges": [[30, 2.125]]}
     state = ProgressState(done=Work(steps=60), goal=Work(steps=600), memory=stored)

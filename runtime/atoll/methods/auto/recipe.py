@@ -172,9 +172,11 @@ def warm_up(now: Situation, steps: int) -> float:
     Early in a run, islands that take full steps learn different things within a round, and their
     average is worse than each. So the gain rises, for a time that grows with the root of a round's
     steps, as the islands' drift does: 600 steps for rounds of 12. Its mean over the run is 1,
-    because a script with a cautious learning rate needs the whole length of its steps.
+    because a script with a cautious learning rate needs the whole length of its steps. A run of
+    unknown length may end before it has made up for them, so it gets no warm-up.
     """
-    rising = min(_WARM_UP_STEPS * math.sqrt(max(0, steps + 1 - _DAMPED_STEPS)), now.length)
+    rising = _WARM_UP_STEPS * math.sqrt(max(0, steps + 1 - _DAMPED_STEPS))
+    rising = min(rising, now.total_steps or 0)
     if rising <= 0 or now.islands == 1 or not (now.warms_up and now.normalizes):
         return 1.0
     missing = (1 - _FIRST_PART) * max(0.0, 1 - (now.step + steps / 2) / rising)
