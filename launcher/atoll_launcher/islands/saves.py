@@ -107,8 +107,7 @@ class Saves:
 
     def forget(self, island: str) -> None:
         """Notes that the island's processes have exited."""
-        for link in list(self._live):
-            self._read(link)
+        self._read_all()
         self._closed.discard(island)
         self._halted_s.pop(island, None)
 
@@ -132,6 +131,7 @@ class Saves:
 
     def order(self, island: str, order: bytes) -> None:
         """Sends an order to each process of the island."""
+        self._read_all()
         for link, process in self._live.items():
             if process.status.island == island:
                 with contextlib.suppress(OSError):
@@ -179,11 +179,14 @@ class Saves:
         """Reads the last messages of the processes, which have ended."""
         if self._following is not None:
             self._following.cancel()
+        self._read_all()
+        for link in (*self._live, self._listener):
+            self._drop(link)
+
+    def _read_all(self) -> None:
         self._accept()
         for link in list(self._live):
             self._read(link)
-        for link in (*self._live, self._listener):
-            self._drop(link)
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):

@@ -85,6 +85,7 @@ class Ending:
         self._on_exit, self._is_elastic = on_exit, is_elastic
         if self._settings.launcher_socket is not None and self._settings.coordinator is not None:
             self._socket = _connect(self._settings.launcher_socket)
+            self._send()  # Only a process that has named its island gets orders.
         self._thread = DeviceThread(target=self._watch, name="atoll-ending", daemon=True)
         self._thread.start()
         atexit.register(self._at_exit, os.getpid())

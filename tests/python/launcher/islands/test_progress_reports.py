@@ -4,10 +4,13 @@ import asyncio
 import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 
 from atoll.control.activity import WORK_LIMIT_S
 from atoll.control.rpc.operators import _Launcher
-from atoll.storage.checkpoint.status import SaveStatus
+from atoll.session import ending
+from atoll.storage.checkpoint.status import SAVE, SaveStatus
+from atoll.system.config import SessionSettings
 from atoll_launcher.islands import saves
 from atoll_launcher.islands.report import build_report
 from atoll_launcher.islands.supervisor import IslandRecord
@@ -59,3 +62,19 @@ def test_systemd_is_asked_for_time_during_a_save(monkeypatch, tmp_path):
         systemd.bind("notify")
         asyncio.run(follow())
         assert systemd.recv(100) == b"EXTEND_TIMEOUT_USEC=900000000"
+
+
+def test_an_order_reaches_a_process_that_has_only_just_begun(monkeypatch):
+    async def order():
+        own = saves.Saves(asyncio.get_running_loop(), has_location=True)
+        settings = SessionSettings(coordinator="127.0.0.1:1", launcher_socket=own.name)
+        process = ending.Ending(settings, "palm", SimpleNamespace(membership=lambda: idle), None)
+        process.start(bool)
+        own.order("palm", SAVE)
+        assert own.is_saving("palm")
+        process.close(runs_on=False)
+        own.close()
+
+    idle = SimpleNamespace(stop=None, draining="")
+    monkeypatch.setattr(ending, "_POLL_S", 60)
+    asyncio.run(order())
