@@ -57,7 +57,8 @@ class ExitReports:
 
     def on_exit(self, ended: Exit) -> None:
         """Handles the exit of an island's processes on this machine."""
-        if ended.error == f"{JOB_STOPPED}: {COMPLETE}":  # It was still waiting to join.
+        if ended.error == f"{JOB_STOPPED}: {COMPLETE}":  # It was joining, or coming back.
+            self._feed(sv.Missing(island=ended.island))
             self._feed(sv.JobComplete())
         elif ended.error.startswith(JOB_STOPPED) and not self._stopping.is_job_stopped:
             self._stopping.on_job_stopped()  # The coordinator may be gone before its event arrives.
