@@ -60,7 +60,7 @@ class Contributed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Missing:
-    """An island has crashed out of the job. Its process may not have exited yet."""
+    """An island has crashed, or came too late for the job. Its process may still run."""
 
     island: str
 

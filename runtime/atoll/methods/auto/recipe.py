@@ -90,7 +90,7 @@ class Situation:
         steady_gain: The result of the function of that name, or None before any measurement.
         normalizes: Whether the inner optimizer takes steps of a fixed length, as Adam does.
         is_known: Whether atoll knows all inner optimizers.
-        warms_up: False for a job that release 0.4 or an earlier one began.
+        warms_up: False for a job that release 0.4 or an earlier one began, which keeps its rules.
     """
 
     islands: int
@@ -141,8 +141,8 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
     if fixed_gain != 1:
         inner = _inner_gains(lost if now.normalizes else 1.0, rate, momentum, given)
         inner["inner_gain"] = round(inner["inner_gain"] * warm_up(now, usual), 3)
-        is_damped = now.islands > 1 and now.step * now.warms_up + steps >= _DAMPED_STEPS
-        inner |= {FRESH: FRESH_PART} if is_damped else {}
+        counted = now.step + steps if now.warms_up else steps
+        inner |= {FRESH: FRESH_PART} if now.islands > 1 and counted >= _DAMPED_STEPS else {}
     return {
         "sync_every": steps,
         "delay_steps": delay,

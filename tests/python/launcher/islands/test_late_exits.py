@@ -1,4 +1,4 @@
-"""What a launcher makes of an island that ends after the others have completed the job."""
+"""The launcher exits with 0 if an island only came back too late, and fails if its script did."""
 
 import asyncio
 from pathlib import Path
