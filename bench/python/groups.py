@@ -19,7 +19,7 @@ from typing import Any
 
 import figures
 
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
+from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.trust.certs import issue_island, make_authority
 
 WORKER = Path(__file__).with_name("allreduce_worker.py")

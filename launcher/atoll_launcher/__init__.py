@@ -1,6 +1,6 @@
 """The `atoll` command line, which starts islands, supervises them and monitors the job.
 
-Start at `main.py`, which registers all commands. Each subpackage implements a group of them.
+Start at `main.py`, which registers all commands. docs/internals/architecture.md has the layers.
 """
 
 import atoll.compat  # noqa: F401 - keeps the former modules of this package importable

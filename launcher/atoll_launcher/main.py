@@ -20,10 +20,12 @@ from atoll.system.end_file import HELP as END_FILE_HELP
 from atoll_launcher import exit_codes
 from atoll_launcher.completion import completion
 from atoll_launcher.demo import demo
+from atoll_launcher.diagnosis.command import doctor
 from atoll_launcher.exit_codes import LauncherError, NoJob
+from atoll_launcher.faults.command import chaos
 from atoll_launcher.help import GroupedCommands, add_examples
-from atoll_launcher.islands.elastic import with_workers
-from atoll_launcher.islands.own_address import warn_of_loopback
+from atoll_launcher.islands.starting.elastic import with_workers
+from atoll_launcher.machine.own_address import warn_of_loopback
 from atoll_launcher.measure.commands import bench
 from atoll_launcher.operating.commands import COMMANDS as ORDERS
 from atoll_launcher.operating.commands import locate_job
@@ -46,11 +48,10 @@ from atoll_launcher.storage.export_command import export
 from atoll_launcher.storage.follow_command import follow
 from atoll_launcher.storage.rollback import pin, rollback, unpin
 from atoll_launcher.trust.commands import TLS, TOKEN_FILE, certs, token, token_of
-from atoll_launcher.watch.commands import COMMANDS as WATCHING
-from atoll_launcher.watch.commands import links
 
 HELP = describe(RunSettings)
 DEFAULTS = RunSettings()
+TROUBLESHOOTING = (doctor, chaos)
 
 EPILOG = (
     "Exit codes: 0 done; 2 wrong usage; 3 the job cannot be joined; 4 too few islands are left; "
@@ -433,13 +434,12 @@ for command in (
     completion,
     *ORDERS,
     *STEERING,
-    *WATCHING,
+    *TROUBLESHOOTING,
 ):
     cli.add_command(command)
 cli.add_command(rollback)
 checkpoints.add_command(pin)
 checkpoints.add_command(unpin)
-bench.add_command(links)
 add_examples(cli)
 
 

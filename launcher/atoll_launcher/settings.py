@@ -32,10 +32,10 @@ from atoll.system.config import (
     unknown_variables,
     variables,
 )
-from atoll_launcher.islands.accelerator_shares import IslandAccelerators
-from atoll_launcher.islands.inside.request import parse_method, parse_options
-from atoll_launcher.islands.own_address import address_towards
-from atoll_launcher.islands.spot import parse_spot
+from atoll_launcher.inside.request import parse_method, parse_options
+from atoll_launcher.machine.accelerator_shares import IslandAccelerators
+from atoll_launcher.machine.own_address import address_towards
+from atoll_launcher.machine.spot import parse_spot
 from atoll_launcher.sinks.targets import parse_track, webhook_of
 
 TOKEN_VARIABLE = "ATOLL_TOKEN"

@@ -59,7 +59,7 @@ TRAINING = (
 )
 READ_AT_START = ("LD_LIBRARY_PATH", "OMP_NUM_THREADS", "PYTHONHASHSEED", "PYTHONPATH")
 """A process that wants other values than the server's gets a new interpreter."""
-HOOKS = re.compile(r"^[^:]*/islands/inside/startup(:|$)")
+HOOKS = re.compile(r"^[^:]*/atoll_launcher/inside/startup(:|$)")
 """The launcher puts this folder first in its islands' PYTHONPATH. A fork sets its hooks itself."""
 PR_SET_CHILD_SUBREAPER = 36
 CLONE_NEWNS = 0x20000
@@ -266,7 +266,8 @@ def _open_streams() -> None:
 def _serve_islands(words: list[str]) -> list[str]:
     """Give a launcher a server of its own, because a process can adopt only its descendants.
     Return the launcher's words in the launcher, and the script's in each of its islands."""
-    from atoll_launcher.islands import bootstrap, children
+    from atoll_launcher.islands.processes import children
+    from atoll_launcher.machine import bootstrap
 
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if os.fork():
@@ -285,7 +286,7 @@ def _serve_islands(words: list[str]) -> list[str]:
 
 def _set_hooks() -> None:
     """Do what the launcher's sitecustomize does, also for the modules that the server imported."""
-    from atoll_launcher.islands.inside import hooks
+    from atoll_launcher.inside import hooks
 
     hooks.install()
     for name, hook in sys.meta_path[0]._hooks.items():

@@ -1,6 +1,6 @@
 """Lints the source tree: imports point one way, and pure modules stay pure.
 
-    launcher/ -> runtime/ -> csrc/, and within runtime/ down the architecture page's diagram
+    launcher/ -> runtime/ -> csrc/, and within the first two down the architecture page's diagrams
 
 Each rule is a function from a source tree to its violations, one readable line each. The first
 test applies all rules to this repository; the others show every rule a tree that breaks it.
@@ -19,9 +19,19 @@ ROOT = Path(__file__).resolve().parents[2]
 
 # The packages and modules of atoll, from low to high. Each imports only those before it, also in
 # functions and for types.
-DIAGRAM = (ROOT / "docs/internals/architecture.md").read_text().split("```")[1]
+DIAGRAM, LAUNCHER_MAP = (ROOT / "docs/internals/architecture.md").read_text().split("```")[1:4:2]
 ORDER = re.findall(r"^ +([a-z_]+)(?:/|\.pyi?) ", DIAGRAM, re.MULTILINE)[::-1]
 MAX_PACKAGES, MAX_MODULES = 14, 5
+
+# The same for the launcher, and for the parts of its `islands/`, which the map indents further.
+LAUNCHER_ORDERS = {
+    package: [
+        name
+        for line in re.findall(rf"^ {{{indent}}}(\S.*)", LAUNCHER_MAP, re.MULTILINE)
+        for name in re.findall(r"([a-z_]+)(?:/|\.py)", line)
+    ][::-1]
+    for package, indent in (("atoll_launcher", 2), ("atoll_launcher.islands", 4))
+}
 
 # These import as if they stood in a higher package. docs/internals/architecture.md says why.
 RAISED = {
@@ -171,6 +181,21 @@ def packages_import_only_lower_ones(root: Path) -> Iterator[str]:
             # `atoll` itself offers the names of all packages up to the replicas.
             if ORDER.index(other if other in ORDER else "replicas") > ORDER.index(own):
                 yield f"{path.relative_to(root)}:{line}: {own} imports {name}, which is above it"
+
+
+def parts_of_the_launcher_import_only_lower_ones(root: Path) -> Iterator[str]:
+    base = root / "launcher"
+    for package, order in LAUNCHER_ORDERS.items():
+        depth = package.count(".") + 1
+        for path in python_files(base.joinpath(*package.split("."))):
+            own = [*module_name(path, base).split("."), ""][depth]
+            if own and own not in order:
+                yield f"{path.relative_to(root)}: add {own} to docs/internals/architecture.md"
+                continue
+            above = order[order.index(own) + 1 :] if own else order
+            for line, name in imports(path, base):
+                if name.startswith(f"{package}.") and name.split(".")[depth] in above:
+                    yield f"{path.relative_to(root)}:{line}: imports {name}, which is above it"
 
 
 def the_top_level_stays_small(root: Path) -> Iterator[str]:
@@ -344,6 +369,7 @@ def folders_of_tests_are_named_after_packages(root: Path) -> Iterator[str]:
 RULES: list[Rule] = [
     runtime_never_imports_launcher,
     packages_import_only_lower_ones,
+    parts_of_the_launcher_import_only_lower_ones,
     the_top_level_stays_small,
     parts_of_a_group_form_no_circle,
     only_tests_import_the_simulator,
@@ -382,6 +408,16 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (packages_import_only_lower_ones, f"{TRAINING}/b.py", "from atoll import DiLoCo"),
     (packages_import_only_lower_ones, f"{TRAINING}/b.py", "import atoll.storage.follower"),
     (packages_import_only_lower_ones, "runtime/atoll/new/b.py", ""),
+    *(
+        (parts_of_the_launcher_import_only_lower_ones, f"launcher/atoll_launcher/{name}", text)
+        for name, text in (
+            ("watch/b.py", "def f():\n    from atoll_launcher.islands.processes import exits"),
+            ("settings.py", "from . import main"),
+            ("islands/processes/b.py", "from ..running.job import Job"),
+            ("islands/b.py", ""),
+            ("new/b.py", ""),
+        )
+    ),
     (the_top_level_stays_small, "runtime/atoll/sixth.py", ""),
     (parts_of_a_group_form_no_circle, f"{TRAINING}/job/b.py", "import atoll.training.rounds.a"),
     (only_tests_import_the_simulator, f"{TRAINING}/b.py", "from atoll.control import simulator"),
@@ -458,6 +494,11 @@ def test_a_clean_tree_passes(rule, clean_tree):
 def test_a_violation_is_found(rule, name, text, clean_tree):
     write(clean_tree / name, text)
     assert len(list(rule(clean_tree))) == 1
+
+
+def test_the_map_of_the_launcher_names_nothing_that_is_gone():
+    for package, order in LAUNCHER_ORDERS.items():
+        assert all(source_of(f"{package}.{name}._", ROOT / "launcher") for name in order)
 
 
 def test_a_pure_part_that_moved_is_noticed(clean_tree):

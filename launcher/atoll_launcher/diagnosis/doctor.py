@@ -29,13 +29,13 @@ from atoll.system.config import advertised_hosts, parse_address, parse_addresses
 from atoll.system.machine import usable_cores
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import probes, rules
+from atoll_launcher.diagnosis.fixed_ports import ports_needed
 from atoll_launcher.diagnosis.node import check_node
 from atoll_launcher.diagnosis.open_ports import check_link_ports, check_relay
 from atoll_launcher.diagnosis.path_size import largest_packet
 from atoll_launcher.diagnosis.probes import EchoClient, PathFacts
 from atoll_launcher.diagnosis.rules import CheckLevel, CheckResult
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.open_ports import ports_needed
 from atoll_launcher.settings import AllSettings, load_settings
 from atoll_launcher.watch.observer import fetch_status
 

@@ -20,7 +20,7 @@ from atoll.storage.checkpoint.storage import open_storage
 from atoll.system.accelerator.probe import ADVICE
 from atoll.system.machine import memory_bytes
 from atoll_launcher.diagnosis.rules import CheckResult, fail, ok, warn
-from atoll_launcher.islands.accelerators import accelerators
+from atoll_launcher.machine.accelerators import accelerators
 from atoll_launcher.watch.plain import printable, rate_text, scaled_bytes
 
 PROBE_S = 90.0

@@ -18,9 +18,9 @@ from atoll.control.trust.exposure import is_loopback
 from atoll.session.link_ports import ports_at
 from atoll.system.config import SessionSettings, format_address
 from atoll_launcher.diagnosis import probes, rules
+from atoll_launcher.diagnosis.fixed_ports import name_ports
 from atoll_launcher.diagnosis.probes import EchoClient
 from atoll_launcher.diagnosis.rules import CheckResult
-from atoll_launcher.islands.open_ports import name_ports
 
 ABOUT = "link ports"
 _ARRIVAL_S = 1.0

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from atoll.control.trust.exposure import is_loopback
-from atoll_launcher.watch.plain import rate_text, scaled
+from atoll_launcher.watch.plain import rate_text, scaled, time_text
 
 LONG_RTT_S = 0.02
 """Round-trip time above which congestion control and buffer sizes limit throughput."""
@@ -49,11 +49,6 @@ def warn(about: str, text: str, advice: str) -> CheckResult:
 
 def fail(about: str, text: str, advice: str) -> CheckResult:
     return CheckResult(level=CheckLevel.FAIL, about=about, text=text, advice=advice)
-
-
-def time_text(seconds: float) -> str:
-    """Formats a duration: 0.12 ms, 80 ms, 1.5 s."""
-    return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"
 
 
 def mtu(path_mtu: int, mss: int) -> CheckResult:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.control.pb import control_pb2 as pb
-from atoll_launcher.process_start import start_of
+from atoll_launcher.machine.process_start import start_of
 
 LISTENING = "0A"
 _ENDED = 1 << 62  # later than any start

@@ -20,26 +20,28 @@ from atoll.system import end_file
 from atoll.system.config import advertised_hosts, parse_address, parse_addresses
 from atoll.system.machine import usable_cores
 from atoll_launcher import exit_codes
+from atoll_launcher.diagnosis import fixed_ports
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import known_checkpoints, open_ports, preflight, runs, stored
-from atoll_launcher.islands.accelerator_shares import AcceleratorRequest, AcceleratorShares
-from atoll_launcher.islands.advice import advice_for
-from atoll_launcher.islands.continuing import Invocation, Move
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
-from atoll_launcher.islands.exits import Exit
-from atoll_launcher.islands.inside.request import CallbackRequest
-from atoll_launcher.islands.job import Job
-from atoll_launcher.islands.job_plan import JobPlan
-from atoll_launcher.islands.node_links import NodePlan
-from atoll_launcher.islands.own_address import (
+from atoll_launcher.inside.request import CallbackRequest
+from atoll_launcher.islands.multinode.node_links import NodePlan
+from atoll_launcher.islands.processes.exits import Exit
+from atoll_launcher.islands.reporting.advice import advice_for
+from atoll_launcher.islands.resuming import known_checkpoints, runs, stored
+from atoll_launcher.islands.resuming.continuing import Invocation, Move
+from atoll_launcher.islands.running.job import Job
+from atoll_launcher.islands.running.worker_pools import add_workers
+from atoll_launcher.islands.starting import preflight
+from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
+from atoll_launcher.islands.starting.job_plan import JobPlan
+from atoll_launcher.islands.starting.patience import Patience
+from atoll_launcher.islands.supervision.supervisor_events import Finish
+from atoll_launcher.machine.accelerator_shares import AcceleratorRequest, AcceleratorShares
+from atoll_launcher.machine.own_address import (
     address_for_joiners,
     address_for_new_coordinator,
     warn_of_loopback,
 )
-from atoll_launcher.islands.patience import Patience
-from atoll_launcher.islands.supervisor_events import Finish
-from atoll_launcher.islands.traces import traceback_lines
-from atoll_launcher.islands.worker_pools import add_workers
+from atoll_launcher.machine.ports import check_port
 from atoll_launcher.settings import AllSettings, IslandPlan, RunSettings, advertise_variables
 from atoll_launcher.sinks.background import open_sinks
 from atoll_launcher.trust.access import Access, access_of
@@ -48,6 +50,7 @@ from atoll_launcher.watch.display import make_display
 from atoll_launcher.watch.events import EventsFile
 from atoll_launcher.watch.observer import PastEvents, fetch_history, fetch_status
 from atoll_launcher.watch.plain import printable
+from atoll_launcher.watch.traces import traceback_lines
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +90,9 @@ def run(request: RunRequest) -> int:
     if request.join is None and (url := request.settings.session.value.checkpoint_url):
         running_jobs.check_not_saving_in(url)
     _check_ports(settings, request.join is None)
-    open_ports.check_free(request.settings.session.value, open_ports.ports_needed(request.settings))
+    fixed_ports.check_free(
+        request.settings.session.value, fixed_ports.ports_needed(request.settings)
+    )
     if settings.nnodes > 1 and _is_of_pool(request):
         raise LauncherError(
             "the machines of one island share a certificate, which a pool's token cannot give; "
@@ -197,9 +202,9 @@ def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
 
 def _check_ports(settings: RunSettings, hosts: bool) -> None:
     if settings.nnodes > 1 and settings.node_rank == 0:
-        preflight.check_port("0.0.0.0", settings.master_port, "--master-port", is_fixed=True)
+        check_port("0.0.0.0", settings.master_port, "--master-port", is_fixed=True)
     if hosts:
-        preflight.check_port(*parse_address(settings.listen), "--listen")
+        check_port(*parse_address(settings.listen), "--listen")
     if settings.metrics_port > 0:
         count = settings.islands * (settings.nproc_per_node or 1) + (1 if hosts else 0)
         if settings.metrics_port + count > 65536:
@@ -208,7 +213,7 @@ def _check_ports(settings: RunSettings, hosts: bool) -> None:
                 "choose a lower one"
             )
         for port in range(settings.metrics_port, settings.metrics_port + count):
-            preflight.check_port("127.0.0.1", port, "--metrics-port")
+            check_port("127.0.0.1", port, "--metrics-port")
 
 
 async def _run(
@@ -225,7 +230,7 @@ async def _run(
         name = _job_name(request, status)
         own: runs.Run | None = None
         if settings.no_local_checkpoints or session.checkpoint_folder is not None:
-            log_dir = preflight.make_log_dir(settings.log_dir, name)
+            log_dir = runs.make_log_dir(settings.log_dir, name)
             given = None if settings.no_local_checkpoints else session.checkpoint_folder
             checkpoint_folder = "" if given is None else str(Path(given).expanduser().absolute())
         else:
@@ -327,18 +332,18 @@ async def _with_fixed_ports(plan: JobPlan, settings: AllSettings, contact: JobCo
     """Gives the islands their turns at fixed ports. Whoever fixes ports wants to be dialled, so the
     islands advertise an address even if none is given."""
     session = settings.session.value
-    ports = open_ports.ports_needed(settings, contact.shard_groups)
+    ports = fixed_ports.ports_needed(settings, contact.shard_groups)
     if not ports:
         return plan
     variables: dict[str, str] = {}
     if settings.session.origins["advertise_host"] == "default":
         hosts = parse_address(contact.join_address)[0] if plan.hosts else ""
-        hosts = hosts or await open_ports.hosts_to_advertise(contact.address, plan.identity)
+        hosts = hosts or await fixed_ports.hosts_to_advertise(contact.address, plan.identity)
         if hosts and not is_loopback(hosts):
             variables = advertise_variables(hosts, session.bind_host)
             bind_host = variables.get("ATOLL_BIND_HOST", session.bind_host)
             session = replace(session, advertise_host=hosts, bind_host=bind_host)
-    open_ports.check_free(session, ports)
+    fixed_ports.check_free(session, ports)
     return replace(
         plan,
         islands=tuple(
@@ -346,7 +351,7 @@ async def _with_fixed_ports(plan: JobPlan, settings: AllSettings, contact: JobCo
             for slot, island in enumerate(plan.islands)
         ),
         session_variables={**plan.session_variables, **variables},
-        port_notes=(open_ports.describe(session, ports), *plan.port_notes),
+        port_notes=(fixed_ports.describe(session, ports), *plan.port_notes),
     )
 
 
@@ -410,7 +415,7 @@ async def _coordinator(
             checkpoints=checkpoints,
             run=run,
             relay=settings.relay_options(
-                request.settings.session.value, open_ports.ports_needed(request.settings)
+                request.settings.session.value, fixed_ports.ports_needed(request.settings)
             ),
         )
         async with run_embedded(coordinator) as running:

@@ -15,13 +15,13 @@ from atoll.errors import AtollError, MisuseError
 from atoll.session.measure import Measurement
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import preflight
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
-from atoll_launcher.islands.exits import Exit
-from atoll_launcher.islands.job import Job
-from atoll_launcher.islands.job_plan import JobPlan
+from atoll_launcher.islands.processes.exits import Exit
 from atoll_launcher.islands.run import explain_failure
-from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.islands.running.job import Job
+from atoll_launcher.islands.starting import preflight
+from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
+from atoll_launcher.islands.starting.job_plan import JobPlan
+from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.measure import bench_island
 from atoll_launcher.measure.bench_report import LoadSample, build_report, print_table
 from atoll_launcher.measure.bench_request import BenchRequest, check_memory, format_size

@@ -1,12 +1,16 @@
-"""Defines the commands `atoll bench` and `atoll bench allreduce`."""
+"""Defines the commands `atoll bench allreduce` and `atoll bench links`."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import click
 
 from atoll.system.options import PLANS
+from atoll_launcher import exit_codes
+from atoll_launcher.operating.commands import ADDRESS, locate_job
+from atoll_launcher.trust.commands import TLS
 
 
 @click.group()
@@ -68,3 +72,19 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
     return run_allreduce(
         request, (2 if islands is None else islands) if standalone else None, as_json=as_json
     )
+
+
+@bench.command("links")
+@ADDRESS
+@click.option(
+    "--measure", is_flag=True, help="Measure again, which takes seconds; at most twice a minute."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@TLS
+def links(address: str | None, measure: bool, as_json: bool, tls: Path | None) -> int:
+    """Show bandwidths and round trips between the islands of a running job."""
+    from atoll_launcher.watch.links import show_links
+
+    coordinator, credentials = locate_job(address, tls)
+    show_links(coordinator, credentials, measure=measure, as_json=as_json)
+    return exit_codes.OK

@@ -20,6 +20,7 @@ from atoll_launcher.trust.commands import TLS, identity
 T = TypeVar("T")
 
 WHERE = "[HOST:PORT] ISLAND"
+ADDRESS = click.argument("address", metavar="[HOST:PORT[,HOST:PORT]]", required=False)
 ANYWAY = click.option("--anyway", is_flag=True, help="Do not ask for confirmation.")
 WHY = click.option("--why", metavar="TEXT", default="", help="Reason, for logs and events.")
 _COMPLETION_S = 2.0
@@ -208,7 +209,7 @@ def logs(words: tuple[str, ...], lines: int, follow: bool, tls: Path | None) -> 
 @TLS
 def top(address: str | None, plain: bool, tls: Path | None, **sinks: str | None) -> int:
     """Follow a job in the terminal: islands, links, bandwidths, rounds, loss, events; q ends it."""
-    from atoll_launcher.watch.top import top as follow
+    from atoll_launcher.operating.top import top as follow
 
     # Ignore ATOLL_TRACK and ATOLL_NOTIFY: the job's launcher already acts on them.
     settings = load(RunSettings, overrides=sinks, override_name=option_name).value

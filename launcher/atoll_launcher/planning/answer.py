@@ -19,7 +19,7 @@ from atoll_launcher.planning.node import gib
 from atoll_launcher.planning.outlook import WORTH, Change, Outlook, changes, lone_hours, outlook_of
 from atoll_launcher.planning.question import Question
 from atoll_launcher.planning.trial import TrialRun, read_cost, trial_for
-from atoll_launcher.planning.units import format_count
+from atoll_launcher.units import format_count
 from atoll_launcher.watch.plain import printable, scaled_bytes
 
 CREDIBLE = 0.3

@@ -22,7 +22,7 @@ from atoll_launcher.planning.automatic import predict_auto
 from atoll_launcher.planning.network import check_islands, check_step
 from atoll_launcher.planning.question import Question
 from atoll_launcher.planning.request import MAX_EVERY, parse_request, raw_options
-from atoll_launcher.planning.units import parse_duration
+from atoll_launcher.units import parse_duration
 from atoll_launcher.watch.plain import count
 
 METHOD_OF = {

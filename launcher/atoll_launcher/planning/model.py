@@ -15,7 +15,7 @@ from atoll.methods.planning.shape import Shape, from_config, like_llama, with_ex
 from atoll.system.text_files import decode_text
 from atoll_launcher.planning import hub
 from atoll_launcher.planning.request import MAX_LAYERS
-from atoll_launcher.planning.units import MAX_COUNT, is_count, parse_count
+from atoll_launcher.units import MAX_COUNT, is_count, parse_count
 
 _FEWEST_PARAMS = 1000
 _MOST_VOCABULARY = 10**8

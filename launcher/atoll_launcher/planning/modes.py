@@ -12,8 +12,8 @@ from atoll.methods.planning.shape import Shape
 from atoll_launcher.planning import goodput, node, plan, prices, question
 from atoll_launcher.planning.model import shape_of
 from atoll_launcher.planning.sentence import with_sentence
-from atoll_launcher.planning.units import MAX_TOKENS, parse_count
 from atoll_launcher.settings import option_name
+from atoll_launcher.units import MAX_TOKENS, parse_count
 
 _FAULTS = ("mtbf", "restart", "speeds", "pause")
 _OF_GPUS = ("pass_tokens", "vocabulary", "recompute", "ddp")

@@ -13,7 +13,7 @@ from atoll.errors import MisuseError
 from atoll.methods.planning.network import Network, uniform
 from atoll.system.config import nearest
 from atoll.system.text_files import decode_text, parse_toml
-from atoll_launcher.planning.units import parse_line, parse_rate, parse_time
+from atoll_launcher.units import parse_line, parse_rate, parse_time
 
 MAX_ISLANDS = 10_000
 MAX_SITES = 256

@@ -19,7 +19,7 @@ from atoll.system.config import nearest
 from atoll_launcher import exit_codes
 from atoll_launcher.planning.request import parse_request, raw_options
 from atoll_launcher.planning.tables import table_of
-from atoll_launcher.planning.units import format_count, parse_count
+from atoll_launcher.units import format_count, parse_count
 from atoll_launcher.watch.plain import count, printable
 from atoll_launcher.watch.table import plain_console
 

@@ -17,7 +17,7 @@ from atoll.methods.planning.fleet import MAX_ISLANDS, RentalOffer
 from atoll.system.config import nearest
 from atoll.system.text_files import decode_text
 from atoll_launcher.planning.network import check_step
-from atoll_launcher.planning.units import parse_duration, parse_line
+from atoll_launcher.units import parse_duration, parse_line
 
 REQUIRED = ("name", "price", "step_s", "rate", "rtt")
 COLUMNS = (*REQUIRED, "count", "mtbf", "egress")

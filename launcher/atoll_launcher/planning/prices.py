@@ -17,7 +17,7 @@ from atoll.methods.planning.network import payload_share
 from atoll_launcher import exit_codes
 from atoll_launcher.planning.offers import parse_offers
 from atoll_launcher.planning.request import parse_request, raw_options
-from atoll_launcher.planning.units import parse_deadline, parse_duration
+from atoll_launcher.units import parse_deadline, parse_duration
 
 MAX_FLEETS_SHOWN = 5
 

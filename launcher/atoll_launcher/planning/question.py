@@ -33,12 +33,7 @@ from atoll_launcher.planning.node import (
 )
 from atoll_launcher.planning.rehearsal import MeasuredStep, read_step
 from atoll_launcher.planning.request import PlanRequest, parse_request, raw_options
-from atoll_launcher.planning.units import (
-    ASSUMED_RTT,
-    MAX_TOKENS,
-    format_count,
-    parse_count,
-)
+from atoll_launcher.units import ASSUMED_RTT, MAX_TOKENS, format_count, parse_count
 
 EGRESS = 0.09
 """Dollars for a GB, as AWS lists for the first 10 TB of a month."""

@@ -25,7 +25,7 @@ from atoll.methods.planning.predict import TARGET
 from atoll.system.config import nearest
 from atoll.system.options import CODECS, PLANS
 from atoll_launcher.planning.network import check_step, from_file, uniform_network
-from atoll_launcher.planning.units import parse_count
+from atoll_launcher.units import parse_count
 
 DEFAULT_CODEC = {
     "data-parallel": "fp32",

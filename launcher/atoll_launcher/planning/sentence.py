@@ -15,7 +15,7 @@ from atoll.errors import MisuseError
 from atoll_launcher.planning.model import size_in_name
 from atoll_launcher.planning.reading import NUMBER, SIZE, Reading
 from atoll_launcher.planning.sentence_sites import read_link, read_sites
-from atoll_launcher.planning.units import MAX_TOKENS, format_count, is_count, parse_count
+from atoll_launcher.units import MAX_TOKENS, format_count, is_count, parse_count
 
 _USUAL_RANK = 16
 _FAMILIES = (

@@ -8,7 +8,7 @@ from atoll.errors import MisuseError
 from atoll.methods.planning.gpus import GPUS
 from atoll_launcher.planning.node import Site, parse_site
 from atoll_launcher.planning.reading import NUMBER, Reading
-from atoll_launcher.planning.units import parse_rate
+from atoll_launcher.units import parse_rate
 
 _PLACES = (
     r"(?:site|island|location|region|data ?cent(?:er|re)|dc|cluster|lab|office|cloud|provider|home"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from atoll_launcher.diagnosis import node
 from atoll_launcher.diagnosis.rules import CheckLevel
-from atoll_launcher.islands.accelerators import accelerators
+from atoll_launcher.machine.accelerators import accelerators
 from atoll_launcher.rehearsal.lines import Check, Level, ok, skip
 
 _NAME = "gpus"

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from atoll.control.monitoring.phrases import plural, span
-from atoll_launcher.islands.advice import advice_for
-from atoll_launcher.islands.supervisor import NEVER_JOINED
+from atoll_launcher.islands.reporting.advice import advice_for
+from atoll_launcher.islands.supervision.supervisor import NEVER_JOINED
 from atoll_launcher.rehearsal.evidence import STEADY, STRUCK, Evidence, Scene, Seen, Trouble, Why
 from atoll_launcher.rehearsal.lines import Check, fail, left_open, ok, seconds, warn
 from atoll_launcher.rehearsal.places import REFUSAL

@@ -15,14 +15,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import atoll
-from atoll_launcher.islands import bootstrap
-from atoll_launcher.islands.log_service import last_lines
-from atoll_launcher.islands.traces import parse_failure, traceback_lines
+from atoll_launcher.machine import bootstrap
 from atoll_launcher.rehearsal.evidence import ISLANDS, Record, Seen, Trouble, Why
 from atoll_launcher.rehearsal.places import PACE, STACK_SIGNAL, Places
 from atoll_launcher.rehearsal.scratch import MARK, end_processes
 from atoll_launcher.watch.events import signal_name
+from atoll_launcher.watch.log_tail import last_lines
 from atoll_launcher.watch.plain import printable
+from atoll_launcher.watch.traces import parse_failure, traceback_lines
 
 _STARTUP = Path(__file__).parent / "inside" / "startup"
 _TAIL_LINES = 200

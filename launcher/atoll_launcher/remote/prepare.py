@@ -16,7 +16,7 @@ from atoll.control.trust.authority import Authority, fingerprint
 from atoll.control.trust.clocks import TOLERANCE_S
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.inside.tools import TOOLS
+from atoll_launcher.inside.tools import TOOLS
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import CoordinatorTable, MachineTable, UpRequest
 from atoll_launcher.remote.unfinished import job_folder

@@ -20,19 +20,13 @@ import subprocess
 import sys
 import threading
 
-from atoll_launcher.islands import bootstrap
+from atoll_launcher.machine import bootstrap
+from atoll_launcher.machine.more_time import PID_VARIABLE
 
 KILL_AFTER_S = 15.0
 """SIGKILL follows SIGINT after this long; a launcher needs seconds to end its islands."""
 SIGTERM_S = 0.25
 """The SIGTERM of a shutdown arrives within this time after the end of input."""
-_PID_VARIABLE = "REMOTE_CHILD_PID"
-
-
-def ask_for_time() -> None:
-    """Postpones the SIGKILL, if this process runs under `main`, because its islands are saving."""
-    if os.environ.get(_PID_VARIABLE) == str(os.getppid()):
-        os.kill(os.getppid(), signal.SIGURG)
 
 
 def main(arguments: list[str]) -> int:
@@ -45,7 +39,7 @@ def main(arguments: list[str]) -> int:
             sys.executable, "-I", "-S", bootstrap.__file__, str(os.getpid()),
             "-m", "atoll_launcher", *arguments,
         ],
-        env={**os.environ, **extra_env, "PYTHONUNBUFFERED": "1", _PID_VARIABLE: str(os.getpid())},
+        env={**os.environ, **extra_env, "PYTHONUNBUFFERED": "1", PID_VARIABLE: str(os.getpid())},
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )  # fmt: skip

@@ -35,8 +35,8 @@ from atoll.system.config import (
 )
 from atoll.system.rates import parse_max_rate
 from atoll.system.text_files import parse_toml
-from atoll_launcher.islands.inside.request import parse_method, parse_options
-from atoll_launcher.islands.spot import parse_spot
+from atoll_launcher.inside.request import parse_method, parse_options
+from atoll_launcher.machine.spot import parse_spot
 from atoll_launcher.sinks.targets import parse_track, webhook_of
 
 LOCAL = "local"

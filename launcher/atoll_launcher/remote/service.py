@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shlex
 import shutil
-import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.runs import digest_of
+from atoll_launcher.islands.resuming.runs import digest_of
+from atoll_launcher.machine.more_time import STOP_MINUTES
 
 _CALL_S = 60.0
-_STOP_MINUTES = 15
 _OF_THE_LOGIN = (
     r"SSH_\w+|XDG_(SESSION_\w+|RUNTIME_DIR|SEAT|VTNR)|DBUS_\w+|TERM\w*|TMUX\w*|STY|LS_COLORS|"
     r"(WAYLAND_)?DISPLAY|(OLD)?PWD|SHLVL|_|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET"
@@ -71,7 +69,7 @@ class Service:
             "# SIGTERM goes to atoll alone, which has the hosts store their last round.",
             "KillMode=mixed",
             "# atoll asks for more time while they do.",
-            f"TimeoutStopSec={_STOP_MINUTES}min",
+            f"TimeoutStopSec={STOP_MINUTES}min",
             "NotifyAccess=main",
             "# If the kernel kills a script for lack of memory, atoll restarts it.",
             "OOMPolicy=continue",
@@ -128,15 +126,6 @@ class Service:
         ]
 
 
-def postpone_kill() -> None:
-    """Begins systemd's time for a stop anew, if this process is a service (sd_notify(3))."""
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, kind) as link:
-            text = f"EXTEND_TIMEOUT_USEC={_STOP_MINUTES * 60_000_000}"
-            link.sendto(text.encode(), re.sub("^@", "\0", address))
-
-
 def _shutdown_warning() -> list[str]:
     """At a shutdown, the limit of the user's systemd also ends its services. It is 120 s, or on
     Ubuntu 5 s."""
@@ -144,11 +133,11 @@ def _shutdown_warning() -> list[str]:
     span = _property_of("systemctl", "show", unit, "--property=TimeoutStopUSec")
     minutes = {"s": 1 / 60, "min": 1}
     given = sum(float(n) * minutes.get(name, 60) for n, name in _SPAN.findall(span))
-    if span in ("", "infinity") or given >= _STOP_MINUTES:
+    if span in ("", "infinity") or given >= STOP_MINUTES:
         return []
     return [
         f"warning: a shutdown gives this job only {span} to store its last round; for more, have "
-        f"root put [Service] and TimeoutStopSec={_STOP_MINUTES}min into "
+        f"root put [Service] and TimeoutStopSec={STOP_MINUTES}min into "
         f"/etc/systemd/system/{unit}.d/zz-atoll.conf, and run systemctl daemon-reload"
     ]
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.stored import DIVERGED, export_command
-from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.islands.resuming.stored import DIVERGED, export_command
+from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import HostTable, UpRequest
 from atoll_launcher.watch.plain import printable

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from atoll.storage.checkpoint.local import sync_folder
 from atoll_launcher import exit_codes
-from atoll_launcher.islands.runs import digest_of
+from atoll_launcher.islands.resuming.runs import digest_of
 from atoll_launcher.remote.request import UpRequest, assignments
 from atoll_launcher.watch import ended_jobs
 

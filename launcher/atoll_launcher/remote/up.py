@@ -30,16 +30,22 @@ from atoll.session.link_ports import first_port
 from atoll.system import end_file as end_files
 from atoll.system.config import SessionSettings, load, parse_address
 from atoll_launcher import exit_codes
+from atoll_launcher.diagnosis import fixed_ports
 from atoll_launcher.diagnosis.doctor import diagnose_failed_join
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands import open_ports, preflight, stored
-from atoll_launcher.islands import supervisor_events as sv
-from atoll_launcher.islands.coordinator_news import REMOVAL_REASONS
-from atoll_launcher.islands.embedded import is_shutdown
-from atoll_launcher.islands.restarts import DRAINED
-from atoll_launcher.islands.stopping import RUNS_ON, STOP_SIGNALS, handle_stop_signals
-from atoll_launcher.islands.supervisor import COMPLETED_ELSEWHERE, IslandState, Supervisor
-from atoll_launcher.islands.supervisor_driver import SupervisorDriver
+from atoll_launcher.islands.processes.restarts import DRAINED
+from atoll_launcher.islands.resuming import runs, stored
+from atoll_launcher.islands.running.coordinator_news import REMOVAL_REASONS
+from atoll_launcher.islands.running.stopping import RUNS_ON, STOP_SIGNALS, handle_stop_signals
+from atoll_launcher.islands.starting.embedded import is_shutdown
+from atoll_launcher.islands.supervision import supervisor_events as sv
+from atoll_launcher.islands.supervision.supervisor import (
+    COMPLETED_ELSEWHERE,
+    IslandState,
+    Supervisor,
+)
+from atoll_launcher.islands.supervision.supervisor_driver import SupervisorDriver
+from atoll_launcher.machine.more_time import postpone_kill
 from atoll_launcher.operating.orders import remove_again
 from atoll_launcher.remote import unfinished, up_commands
 from atoll_launcher.remote.prepare import (
@@ -51,7 +57,7 @@ from atoll_launcher.remote.prepare import (
 )
 from atoll_launcher.remote.removed_hosts import RemovedHosts
 from atoll_launcher.remote.request import UpRequest, assignments
-from atoll_launcher.remote.service import Service, postpone_kill
+from atoll_launcher.remote.service import Service
 from atoll_launcher.remote.ssh_process import SshProcess
 from atoll_launcher.remote.stored_on_hosts import (
     StoredOnHosts,
@@ -161,7 +167,7 @@ def ports_to_open(request: UpRequest) -> list[str]:
         session = load(SessionSettings, overrides=given, override_name=lambda _: "ssh").value
         if first := first_port(session):
             ports = range(first, first + host.islands * groups)
-            lines.append(f"{name}: {open_ports.describe(session, ports)}")
+            lines.append(f"{name}: {fixed_ports.describe(session, ports)}")
     return lines
 
 
@@ -261,7 +267,7 @@ async def _up(plan: UpPlan, events: EventsFile | None, left: StoredOnHosts) -> s
         present = sum(host.islands for name, host in request.hosts.items() if name not in down)
         job = replace(request.job, min_islands=present)
         plan = replace(plan, request=replace(request, job=job))
-    log_dir = preflight.make_log_dir(plan.log_dir, request.job.name)
+    log_dir = runs.make_log_dir(plan.log_dir, request.job.name)
     if not request.coordinator.is_local:
         trust = await send_authority(request, trust)
     with (

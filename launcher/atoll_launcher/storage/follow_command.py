@@ -16,8 +16,8 @@ import click
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating.commands import locate_job
-from atoll_launcher.planning.units import parse_duration
 from atoll_launcher.trust.commands import TLS, TOKEN_FILE, command_settings, token_of
+from atoll_launcher.units import parse_duration
 from atoll_launcher.watch.plain import scaled_bytes
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from atoll.control.trust.tokens import (
 )
 from atoll.errors import ConfigError, MisuseError
 from atoll.system.config import parse_addresses
-from atoll_launcher.planning.units import parse_duration
+from atoll_launcher.units import parse_duration
 
 
 def parse_life(text: str, most_s: float = MAX_LIFE_S) -> float:

@@ -1,4 +1,4 @@
-"""Displays a job in the terminal, for `atoll run`, `status`, `top` and `bench links`.
+"""Follows and displays a job, for `atoll run`, `status`, `top` and `bench links`.
 
 Start at `events.py`. `observer.py` turns the coordinator's replies into events, and `display.py`
 shows them as log lines (`plain.py`) or as a live view (`dashboard.py`, `live.py`).

@@ -16,10 +16,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
 from atoll.system.pace import Pace
-from atoll_launcher.islands.traces import TracebackFolder
 from atoll_launcher.watch.dashboard import Dashboard, advance, with_line
 from atoll_launcher.watch.events import Event, Kind, Progress
 from atoll_launcher.watch.plain import add_timestamp, plain_line, printable
+from atoll_launcher.watch.traces import TracebackFolder
 from atoll_launcher.watch.verdict import LocalVerdict
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from atoll.control.monitoring.phrases import fill_times, plural
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.islands.log_service import last_lines
+from atoll_launcher.watch.log_tail import last_lines
 from atoll_launcher.watch.plain import printable
 
 RECORD_PATH = Path(".atoll/last.json")

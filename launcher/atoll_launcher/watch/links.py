@@ -16,10 +16,9 @@ import grpc.aio
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.pb import control_pb2_grpc
 from atoll.control.rpc.channel import open_channel
-from atoll_launcher.diagnosis.rules import time_text
 from atoll_launcher.exit_codes import CANNOT_JOIN, LauncherError
 from atoll_launcher.watch.observer import CALL_TIMEOUT_S, find_leader, unreachable
-from atoll_launcher.watch.plain import rate_text
+from atoll_launcher.watch.plain import rate_text, time_text
 
 if TYPE_CHECKING:
     from atoll.control.trust.identity import Identity

@@ -221,3 +221,8 @@ def _round_line(event: Event) -> str:
         f"sync {decimal(event.number('sync_s'), 2)} s",
     ]
     return "  ".join(parts)
+
+
+def time_text(seconds: float) -> str:
+    """Formats a duration: 0.12 ms, 80 ms, 1.5 s."""
+    return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from atoll.system.config import parse_addresses
 from atoll_launcher.exit_codes import LauncherError, NoJob
-from atoll_launcher.process_start import start_of
+from atoll_launcher.machine.process_start import start_of
 
 REGISTRY_DIR = Path(".atoll/running")
 

@@ -365,6 +365,11 @@ RENAMED = {
     },
     "atoll.control.monitoring.snapshot": {"MOST_TEXT": "MAX_TEXT_CHARS", "known": "rounded"},
     "atoll.control.monitoring.web": {"PATIENCE_S": "CLIENT_TIMEOUT_S"},
+    "atoll_launcher.diagnosis.command": {
+        "COMMANDS": "atoll_launcher.main.TROUBLESHOOTING",
+        "chaos": "atoll_launcher.faults.command.chaos",
+        "links": "atoll_launcher.measure.commands.links",
+    },
     "atoll_launcher.diagnosis.doctor": {
         "SHORT_S": "JOIN_DIAGNOSIS_TIMEOUT_S",
         "SLOW_S": "SLOW_REPLY_S",
@@ -401,26 +406,40 @@ RENAMED = {
         "owned": "find_local_peers",
     },
     "atoll_launcher.faults.plan": {"LONGEST_S": "MAX_HOLD_S", "SHORTEST_S": "MIN_HOLD_S"},
-    "atoll_launcher.islands.children": {"LONGEST_LINE_BYTES": "MAX_LINE_BYTES"},
-    "atoll_launcher.islands.embedded": {"Running": "RunningCoordinator", "hosted": "run_embedded"},
-    "atoll_launcher.islands.job": {
-        "PUT_OUT": "atoll_launcher.islands.coordinator_news.REMOVAL_REASONS",
-        "SETTLE_S": "atoll_launcher.islands.coordinator_news.EXIT_WAIT_S",
+    "atoll_launcher.islands.processes.children": {"LONGEST_LINE_BYTES": "MAX_LINE_BYTES"},
+    "atoll_launcher.islands.starting.embedded": {
+        "Running": "RunningCoordinator",
+        "hosted": "run_embedded",
     },
-    "atoll_launcher.islands.log_service": {"MOST_LINES": "MAX_LINES"},
+    "atoll_launcher.islands.running.job": {
+        "PUT_OUT": "atoll_launcher.islands.running.coordinator_news.REMOVAL_REASONS",
+        "SETTLE_S": "atoll_launcher.islands.running.coordinator_news.EXIT_WAIT_S",
+    },
+    "atoll_launcher.islands.reporting.log_service": {
+        "MOST_LINES": "MAX_LINES",
+        "TAIL_BYTES": "atoll_launcher.watch.log_tail.TAIL_BYTES",
+    },
+    "atoll_launcher.islands.starting.preflight": {
+        "check_port": "atoll_launcher.machine.ports.check_port",
+        "free_port": "atoll_launcher.machine.ports.free_port",
+        "make_log_dir": "atoll_launcher.islands.resuming.runs.make_log_dir",
+    },
     "atoll_launcher.islands.run": {
         "Found": "JobContact",
         "explain": "explain_failure",
         "names_of": "certified_names",
     },
-    "atoll_launcher.islands.supervisor": {
+    "atoll_launcher.islands.supervision.supervisor": {
         "Island": "IslandRecord",
         "State": "IslandState",
         "TERMINATED": "atoll_launcher.exit_codes.TERMINATED",
     },
-    "atoll_launcher.islands.supervisor_driver": {"Feed": "SupervisorDriver"},
-    "atoll_launcher.islands.supervisor_events": {"NoticeStop": "AnnounceStop", "PutOut": "Removed"},
-    "atoll_launcher.islands.traces": {"Folder": "TracebackFolder", "last_word": "exit_message"},
+    "atoll_launcher.islands.supervision.supervisor_driver": {"Feed": "SupervisorDriver"},
+    "atoll_launcher.islands.supervision.supervisor_events": {
+        "NoticeStop": "AnnounceStop",
+        "PutOut": "Removed",
+    },
+    "atoll_launcher.watch.traces": {"Folder": "TracebackFolder", "last_word": "exit_message"},
     "atoll_launcher.measure.bench_report": {
         "Machine": "LoadSample",
         "PIPE_WIDTH": "atoll_launcher.watch.table.PIPE_WIDTH",
@@ -444,13 +463,19 @@ RENAMED = {
         "Request": "PlanRequest",
         "checked": "parse_request",
     },
-    "atoll_launcher.planning.units": {"LONGEST_S": "MAX_RTT_S", "MOST_PARAMS": "MAX_COUNT"},
+    "atoll_launcher.units": {"LONGEST_S": "MAX_RTT_S", "MOST_PARAMS": "MAX_COUNT"},
     "atoll_launcher.remote.prepare": {
         "CHECK_S": "COMMAND_TIMEOUT_S",
         "NO_REACH": "UNREACHABLE",
         "SENT": "COPIED_ENTRIES",
         "Trust": "JobAuthority",
         "authority_here": "load_or_create_authority",
+    },
+    "atoll_launcher.remote.remote_child": {
+        "ask_for_time": "atoll_launcher.machine.more_time.ask_for_time"
+    },
+    "atoll_launcher.remote.service": {
+        "postpone_kill": "atoll_launcher.machine.more_time.postpone_kill"
     },
     "atoll_launcher.remote.ssh_process": {
         "Far": "SshProcess",
@@ -485,8 +510,8 @@ RENAMED = {
         "GONE": "MAX_DEPARTED",
         "PIPE_WIDTH": "atoll_launcher.watch.table.PIPE_WIDTH",
     },
-    "atoll_launcher.watch.top": {"GONE_S": "GIVE_UP_S"},
-    "atoll_launcher.watch.top_view": {
+    "atoll_launcher.operating.top": {"GONE_S": "GIVE_UP_S"},
+    "atoll_launcher.operating.top_view": {
         "AROUND": "FIXED_LINES",
         "Known": "TopState",
         "picture": "render_top",

@@ -4,6 +4,7 @@ import dataclasses
 import importlib
 import inspect
 import logging
+import os
 import pkgutil
 import subprocess
 import sys
@@ -47,6 +48,16 @@ def test_a_former_module_runs_as_a_program():
     words = [sys.executable, "-m", "atoll.sim", "--help"]
     done = subprocess.run(words, capture_output=True, text=True)
     assert "--seed" in done.stdout, done.stderr
+
+
+def test_former_programs_of_the_launcher_run():
+    for words, expected in (
+        (["atoll_launcher.islands.bootstrap", str(os.getpid()), "-c", "print('ran')"], "ran"),
+        (["atoll_launcher.islands.inside", "swift", "sft"], "--nproc-per-node 2"),
+    ):
+        env = os.environ | {"NPROC_PER_NODE": "2", "LOCAL_WORLD_SIZE": "1"}
+        done = subprocess.run([sys.executable, "-m", *words], capture_output=True, env=env)
+        assert expected in (done.stdout + done.stderr).decode()
 
 
 def test_the_logger_of_a_former_package_covers_the_present_one(caplog):

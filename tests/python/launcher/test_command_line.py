@@ -17,9 +17,10 @@ import pytest
 from atoll.control.pb import control_pb2 as pb
 from atoll.errors import ConfigError
 from atoll_launcher.help import EXAMPLES, PURPOSES
-from atoll_launcher.islands.own_address import warn_of_loopback
-from atoll_launcher.islands.preflight import job_name, make_log_dir
+from atoll_launcher.islands.resuming.runs import make_log_dir
 from atoll_launcher.islands.run import check_exposure, joining_names
+from atoll_launcher.islands.starting.preflight import job_name
+from atoll_launcher.machine.own_address import warn_of_loopback
 from atoll_launcher.main import cli, main
 from atoll_launcher.settings import load_settings
 from ports import free_port

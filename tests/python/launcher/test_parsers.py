@@ -20,11 +20,10 @@ from atoll.control.monitoring.phrases import fill_times
 from atoll.control.trust import tokens
 from atoll.errors import MisuseError
 from atoll.system.config import parse_addresses, variables
-from atoll_launcher.islands import traces
-from atoll_launcher.islands.accelerators import Accelerator, select_visible
-from atoll_launcher.islands.spot import parse_spot
+from atoll_launcher import units
+from atoll_launcher.machine.accelerators import Accelerator, select_visible
+from atoll_launcher.machine.spot import parse_spot
 from atoll_launcher.measure.bench_request import format_size, parse_size
-from atoll_launcher.planning import units
 from atoll_launcher.planning.network import from_file
 from atoll_launcher.planning.offers import parse_offers
 from atoll_launcher.remote import up_commands
@@ -33,6 +32,7 @@ from atoll_launcher.remote.up import dry_run
 from atoll_launcher.settings import RunSettings, load_settings
 from atoll_launcher.sinks.targets import parse_track, webhook_of
 from atoll_launcher.trust.certs import parse_life
+from atoll_launcher.watch import traces
 from atoll_launcher.watch.plain import printable
 
 ODD = [

@@ -11,7 +11,7 @@ from atoll.control.progress.state import RoundPlan
 from atoll.methods.auto import decisions
 from atoll.system import rotation
 from atoll.training.rounds.timing import quorum_record
-from atoll_launcher.islands.log_service import last_lines
+from atoll_launcher.watch.log_tail import last_lines
 
 LINES = [f"line {number:04}\n".encode() for number in range(300)]
 

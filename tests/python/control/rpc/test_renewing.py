@@ -23,7 +23,7 @@ from atoll.control.trust.names import Holder, Role
 from atoll.control.trust.signing import RequestRefused
 from atoll.coordinator import trust_options
 from atoll.system.config import session_settings
-from atoll_launcher.islands.node_links import FirstNode, NodePlan, OtherNode
+from atoll_launcher.islands.multinode.node_links import FirstNode, NodePlan, OtherNode
 from atoll_launcher.trust.certs import extend_authority, make_authority, make_token, save_identity
 from atoll_launcher.trust.enroll import enroll, revoke
 from atoll_launcher.watch.observer import Observer, fetch_status

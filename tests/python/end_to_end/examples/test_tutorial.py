@@ -13,7 +13,7 @@ import tutorial_reader as tutorial
 
 import lines
 from atoll.data import journal
-from atoll_launcher.islands.own_address import address_for_joiners
+from atoll_launcher.machine.own_address import address_for_joiners
 from launched import until
 
 

@@ -29,7 +29,7 @@ TIMEOUT_S = 300.0
 ROUNDS_AFTER = 6
 """Rounds that the job runs after the last restart."""
 LAUNCHER = """
-from atoll_launcher.islands import supervisor
+from atoll_launcher.islands.supervision import supervisor
 from atoll_launcher.main import main
 supervisor.BACKOFF_MAX_S = 1.0
 main()

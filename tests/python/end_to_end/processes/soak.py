@@ -26,7 +26,7 @@ from pathlib import Path
 
 from soak_island import main as island_main
 
-from atoll_launcher.islands.embedded import EmbeddedCoordinator, run_embedded
+from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
 from forked import forkserver
 
 MIN_ISLANDS, MAX_ISLANDS = 2, 10

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from atoll_launcher.islands.advice import advice_for
-from atoll_launcher.islands.supervisor import NEVER_JOINED
+from atoll_launcher.islands.reporting.advice import advice_for
+from atoll_launcher.islands.supervision.supervisor import NEVER_JOINED
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 import forked
-from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.remote.stored_on_hosts import StoredOnHosts
 from launched import atoll, stored_in
 

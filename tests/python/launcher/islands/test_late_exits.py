@@ -8,9 +8,9 @@ import pytest
 
 from atoll.control.membership.messages import COMPLETE, JOB_STOPPED
 from atoll_launcher import exit_codes
-from atoll_launcher.islands import supervisor as sv
-from atoll_launcher.islands.exit_reports import ExitReports
-from atoll_launcher.islands.exits import Exit
+from atoll_launcher.islands.processes.exits import Exit
+from atoll_launcher.islands.running.exit_reports import ExitReports
+from atoll_launcher.islands.supervision import supervisor as sv
 
 
 @pytest.mark.parametrize(

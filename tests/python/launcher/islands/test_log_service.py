@@ -7,11 +7,11 @@ import grpc
 
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.rpc import operators
-from atoll_launcher.islands.log_service import LogService
+from atoll_launcher.islands.reporting.log_service import LogService
 
 
 def test_cancellation_is_not_lost_when_the_stream_ends(monkeypatch):
-    monkeypatch.setattr("atoll_launcher.islands.log_service.RETRY_S", 0.01)
+    monkeypatch.setattr("atoll_launcher.islands.reporting.log_service.RETRY_S", 0.01)
 
     async def main():
         async def read():

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from atoll_launcher.islands.exits import Exit
-from atoll_launcher.islands.nodes import Begin, Ended, Gone, Leave, Nodes, Over, Ready, Stop
-from atoll_launcher.islands.traces import Failure
+from atoll_launcher.islands.multinode.nodes import (
+    Begin,
+    Ended,
+    Gone,
+    Leave,
+    Nodes,
+    Over,
+    Ready,
+    Stop,
+)
+from atoll_launcher.islands.processes.exits import Exit
+from atoll_launcher.watch.traces import Failure
 
 PORT = 4711
 

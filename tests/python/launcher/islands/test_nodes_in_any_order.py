@@ -7,8 +7,8 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll_launcher.islands.exits import Exit
-from atoll_launcher.islands.nodes import Begin, Ended, Nodes, Over, Ready, Stop, ToNode
+from atoll_launcher.islands.multinode.nodes import Begin, Ended, Nodes, Over, Ready, Stop, ToNode
+from atoll_launcher.islands.processes.exits import Exit
 
 COUNT = 3
 STEPS = st.tuples(st.integers(0, COUNT - 1), st.sampled_from(["finish", "fail", "die", "go on"]))

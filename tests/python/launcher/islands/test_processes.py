@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import pytest
 
-from atoll_launcher.islands.supervisor import KILL_AFTER_S
+from atoll_launcher.islands.supervision.supervisor import KILL_AFTER_S
 from launched import DEADLINE_S, processes_with, wait_for_death
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh]

@@ -11,9 +11,9 @@ from atoll.control.rpc.operators import _Launcher
 from atoll.session import ending
 from atoll.storage.checkpoint.status import SAVE, SaveStatus
 from atoll.system.config import SessionSettings
-from atoll_launcher.islands import saves
-from atoll_launcher.islands.report import build_report
-from atoll_launcher.islands.supervisor import IslandRecord
+from atoll_launcher.islands.processes import saves
+from atoll_launcher.islands.reporting.report import build_report
+from atoll_launcher.islands.supervision.supervisor import IslandRecord
 
 LOADER = """
 while input():

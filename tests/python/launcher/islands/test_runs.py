@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll_launcher.islands.runs import Wanted, claim
+from atoll_launcher.islands.resuming.runs import Wanted, claim
 from atoll_launcher.watch import ended_jobs
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from atoll.control.pb import control_pb2 as pb
 from atoll.storage.checkpoint.status import SaveStatus
-from atoll_launcher.islands.continuing import Invocation, Move
-from atoll_launcher.islands.standing import Fate, elsewhere_of, standing_of
-from atoll_launcher.islands.stored import Stored
-from atoll_launcher.islands.supervisor_events import Finish
+from atoll_launcher.islands.resuming.continuing import Invocation, Move
+from atoll_launcher.islands.resuming.standing import Fate, elsewhere_of, standing_of
+from atoll_launcher.islands.resuming.stored import Stored
+from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.remote.stored_on_hosts import StoredOnHosts
 
 DRAINED, STOPPED, FINISHED = pb.DEPARTURE_DRAINED, pb.DEPARTURE_STOPPED, pb.DEPARTURE_FINISHED

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll_launcher.islands import supervisor as sv
-from atoll_launcher.islands.supervisor import Supervisor
-from atoll_launcher.islands.supervisor_events import (
+from atoll_launcher.islands.supervision import supervisor as sv
+from atoll_launcher.islands.supervision.supervisor import Supervisor
+from atoll_launcher.islands.supervision.supervisor_events import (
     AnnounceStop,
     Begin,
     ChildExited,

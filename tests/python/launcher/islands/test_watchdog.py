@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from atoll.control.pb import control_pb2 as pb
-from atoll_launcher.islands.watchdog import Watchdog
+from atoll_launcher.islands.supervision.watchdog import Watchdog
 from launched import Job
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll_launcher.planning.units import parse_count, parse_line, parse_rate, parse_time
+from atoll_launcher.units import parse_count, parse_line, parse_rate, parse_time
 
 MODEL = ["plan", "--params", "2.5B", "--layers", "24", "--step-s", "0.8"]
 LINES = ["--islands", "4", "--link", "1gbit,80ms"]

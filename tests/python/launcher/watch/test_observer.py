@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from atoll.control.pb import control_pb2 as pb
-from atoll_launcher.islands.announcer import metrics_url
+from atoll_launcher.islands.reporting.announcer import metrics_url
 from atoll_launcher.watch.observer import (
     Observer,
     departure_name,

@@ -1,0 +1,166 @@
+"""Makes a trainer join the job without an edit, and names a plain loop that never does.
+
+Nothing heavy is imported here: each hook is set when the script imports the module that it is for.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from types import MethodType
+from typing import Any
+
+import atoll
+from atoll_launcher.inside import vllm_servers
+from atoll_launcher.inside.after_import import AfterImport, around
+from atoll_launcher.inside.request import (
+    NOTE,
+    VARIABLE,
+    CallbackRequest,
+    parse_method,
+    parse_options,
+    request_in,
+)
+from atoll_launcher.inside.tools import axolotl_arguments, axolotl_config
+
+UNJOINED_S = 20.0
+"""A script may take steps for so long before it joins, to warm up or to try a learning rate."""
+_LOOKS = 10
+_OTHER_WAYS = ("atoll.distributed.group", "atoll.elastic")
+
+_UNJOINED = (
+    "the script trains but has not called atoll.join(), so each island trains a copy of its own "
+    "and nothing is stored. Add `session = atoll.join()` and `outer = atoll.Auto(session, model, "
+    "optimizer)`, loop over `session.batches(dataset, batch_size=...)`, and call "
+    "`outer.step(loss)` after the optimizer's step (docs/start/porting.md)"
+)
+
+
+def install() -> None:
+    """Sets the hooks of this process."""
+    request = request_in(os.environ)
+    trainers = Trainers(request)
+    hooks: dict[str, Callable[[Any], None]] = {
+        "atoll.session.opening": lambda module: around(module, "next_training", trainers.join),
+        "trl.generation.vllm_client": vllm_servers.watch,
+        "trl.extras.vllm_client": vllm_servers.watch,
+    }
+    if os.getsid(0) == os.getpid():  # The launcher has started it, and not the script.
+        watch = LoopWatch(lambda: trainers.has_joined)
+        hooks["torch.optim.optimizer"] = lambda one: around(one.Optimizer, "__init__", watch.add)
+    if request.is_wanted:
+        hooks |= {
+            "transformers.trainer": lambda one: around(one.Trainer, "train", trainers.train),
+            "lightning.pytorch.trainer.trainer": lambda one: around(
+                one.Trainer, "fit", trainers.fit
+            ),
+            "axolotl.core.builders.base": lambda one: around(
+                one.TrainerBuilderBase, "_set_base_training_args", axolotl_arguments
+            ),
+            "axolotl.utils.config": lambda one: around(one, "validate_config", axolotl_config),
+        }
+    sys.meta_path.insert(0, AfterImport(hooks))
+
+
+def _note(text: str) -> None:
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        print(NOTE + text, file=sys.stderr, flush=True)
+
+
+class Trainers:
+    """Gives atoll's callback to each trainer of a script that does not join by itself."""
+
+    def __init__(self, request: CallbackRequest) -> None:
+        self._request, self._has_added = request, False
+        self._has_called = False
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether this process has called `atoll.join`, or takes part in another way."""
+        return self._has_called or not sys.modules.keys().isdisjoint(_OTHER_WAYS)
+
+    def join(self, join: Callable[..., Any], *args: Any) -> Any:
+        """Surrounds the beginning of `atoll.join`."""
+        self._has_called = True
+        os.environ.pop(VARIABLE, None)  # The programs that it starts are no islands.
+        return join(*args)
+
+    def train(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Surrounds the training of Transformers' Trainer."""
+        if not self._is_due(trainer.callback_handler.callbacks, trainer):
+            return train(trainer, *args, **kwargs)
+        from atoll.trainers.huggingface import AtollCallback
+
+        own = MethodType(train, trainer)
+        return self._made(AtollCallback)._add_and_train(trainer, own, *args, **kwargs)
+
+    def fit(self, fit: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Surrounds the training of Lightning's Trainer. Its tuner's trials stay local."""
+        is_trial = sys._getframe(2).f_globals["__name__"].startswith("lightning.pytorch.tuner")
+        if not is_trial and self._is_due(trainer.callbacks, trainer):
+            from lightning.pytorch.callbacks import Checkpoint
+
+            from atoll.trainers.lightning import AtollCallback
+
+            others = sum(not isinstance(one, Checkpoint) for one in trainer.callbacks)
+            trainer.callbacks.insert(others, self._made(AtollCallback))
+        return fit(trainer, *args, **kwargs)
+
+    def _is_due(self, callbacks: list[object], trainer: object) -> bool:
+        has_callback = any(
+            kind.__module__.startswith("atoll.") for one in callbacks for kind in type(one).__mro__
+        )
+        request, name = self._request, type(trainer).__name__
+        if has_callback or (self.has_joined and not self._has_added):
+            if (request.method or request.options) and not self._has_added:
+                _note("the script joins by itself, so --method and --method-options do nothing")
+            return False
+        how = " ".join(filter(None, (request.method, request.options))) or "Auto"
+        _note(f"the script's {name} gets atoll's callback ({how}); --no-callback turns this off")
+        return True
+
+    def _made(self, kind: Callable[..., Any]) -> Any:
+        """Options without a method are those of Auto, which is the default."""
+        request, self._has_added = self._request, True
+        options = parse_options(request.options) if request.options else {}
+        name = parse_method(request.method) if request.method else "Auto" * bool(options)
+        return kind(getattr(atoll, name) if name else None, **options)
+
+
+class LoopWatch:
+    """Looks at the script's optimizers from a thread, and so adds nothing to their steps."""
+
+    def __init__(self, has_joined: Callable[[], bool], after_s: float = UNJOINED_S) -> None:
+        self._has_joined, self._after_s = has_joined, after_s
+        self._optimizers: list[weakref.ref[Any]] = []
+        self.thread = threading.Thread(target=self._watch, name="atoll-unjoined", daemon=True)
+
+    def add(self, make: Callable[..., None], optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        make(optimizer, *args, **kwargs)
+        if not self._has_joined():
+            self._optimizers = [*(one for one in self._optimizers if one()), weakref.ref(optimizer)]
+            if self.thread.ident is None:
+                self.thread.start()
+
+    def _watch(self) -> None:
+        first, looks = self._writes(), 0
+        while looks < _LOOKS:
+            time.sleep(self._after_s / _LOOKS)
+            if self._has_joined():
+                return
+            writes = self._writes()
+            # One write may be the loading of a checkpoint.
+            trains = any(count > first.get(key, count) + 1 for key, count in writes.items())
+            looks += bool(looks) or trains
+            first = writes | first
+        _note(_UNJOINED)
+
+    def _writes(self) -> dict[int, int]:
+        """Counts the writes to some parameters of each optimizer, and to their gradients."""
+        optimizers = filter(None, (one() for one in self._optimizers))
+        some = (p for one in optimizers for group in one.param_groups for p in group["params"][-4:])
+        return {id(one): one._version + 2 * (one.grad is not None) for one in some}

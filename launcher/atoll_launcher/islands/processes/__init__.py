@@ -1,0 +1,1 @@
+"""The islands' processes: their start, output, saves and exits. Start at `children.py`."""

@@ -1,0 +1,305 @@
+"""Starts the islands' processes, reads their output and reaps them, all on one event loop.
+
+Each process leads its own session. Ctrl-C on the terminal therefore reaches only the launcher, and
+any subprocesses of the script can be killed with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from atoll.session.exit_hook import EXIT_NO_RESTART
+from atoll.system.rotation import Log
+from atoll_launcher.islands.processes.exits import Exit
+from atoll_launcher.machine import bootstrap
+from atoll_launcher.watch.traces import exit_message, parse_failure, starts_traceback
+
+READ_BYTES = 65536
+# Longer lines are truncated, since a script may never print a newline.
+MAX_LINE_BYTES = 8192
+# Enough to keep the user's frames, which come first in a traceback, before many library frames.
+TAIL_LINES = 200
+TRACEBACK_GRACE_S = 2.0
+"""When an island fails, a process that is printing a traceback gets this long to finish it, because
+its error may be the cause."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProcessPlan:
+    """How to start one process of an island. `title` is the first line of its log."""
+
+    label: str
+    env: Mapping[str, str]
+    log: Path
+    title: str
+
+
+@dataclass(slots=True, kw_only=True)
+class _Child:
+    island: str
+    label: str
+    process: subprocess.Popen[bytes]
+    output: int
+    log: Log
+    log_path: Path
+    partial: bytes = b""
+    traceback_at_s: float | None = None
+    """When its last traceback began. The process may have survived that error."""
+    is_killed: bool = False
+    tail: collections.deque[str] = field(
+        default_factory=lambda: collections.deque(maxlen=TAIL_LINES)
+    )
+
+
+class Children:
+    """All child processes of this launcher, by island name.
+
+    The processes of an island end together: when one fails, the others are killed, unless the
+    island is already terminating or `is_saving`. `on_line(label, text)` is called for each line of
+    output, and `on_exit(exit)` once an island's last process has ended. Both run on the loop's
+    thread.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        on_line: Callable[[str, str], None],
+        on_exit: Callable[[Exit], None],
+        is_saving: Callable[[str], bool] = lambda island: False,
+    ) -> None:
+        self._loop, self._is_saving = loop, is_saving
+        self._on_line = on_line
+        self._on_exit = on_exit
+        self._running: dict[str, list[_Child]] = {}
+        self._failed: dict[str, list[Exit]] = {}
+        self._terminating: set[str] = set()  # islands that were sent SIGTERM
+        self.troubles: frozenset[str] = frozenset()
+        """Descriptions of this machine's current problems, such as a full disk."""
+        loop.add_signal_handler(signal.SIGCHLD, self._reap)
+
+    def start(
+        self, island: str, command: Sequence[str], processes: Sequence[ProcessPlan]
+    ) -> list[int]:
+        """Starts `command` in each of an island's processes, and returns their pids."""
+        self._failed.pop(island, None)
+        self._terminating.discard(island)
+        self._running[island] = [self._start(island, command, plan) for plan in processes]
+        return self.pids(island)
+
+    def _start(self, island: str, command: Sequence[str], plan: ProcessPlan) -> _Child:
+        log = self._open_log(plan.log)
+        self._write_log(
+            log, plan.log, f"=== {time.strftime('%Y-%m-%d %H:%M:%S')} {plan.title}\n".encode()
+        )
+        output, child_end = os.pipe()
+        try:
+            process = subprocess.Popen(
+                [sys.executable, "-I", "-S", bootstrap.__file__, str(os.getpid()), *command],
+                stdin=subprocess.DEVNULL,
+                stdout=child_end,
+                stderr=child_end,
+                env=dict(plan.env),
+                start_new_session=True,
+            )
+        finally:
+            os.close(child_end)
+        os.set_blocking(output, False)
+        child = _Child(
+            island=island,
+            label=plan.label,
+            process=process,
+            output=output,
+            log=log,
+            log_path=plan.log,
+        )
+        self._loop.add_reader(output, self._read, child)
+        return child
+
+    def _open_log(self, path: Path) -> Log:
+        try:
+            return Log(path)
+        except OSError as error:
+            self._record_log_error(path, error)
+            return Log(Path(os.devnull))
+
+    def _write_log(self, log: Log, path: Path, data: bytes) -> None:
+        """Writes to a log. Errors are only recorded: a full disk must not stop the training."""
+        try:
+            log.write(data)
+        except OSError as error:
+            self._record_log_error(path, error)
+        else:
+            self.troubles = frozenset()
+
+    def _record_log_error(self, path: Path, error: OSError) -> None:
+        self.troubles = frozenset({f"{path.parent} cannot take logs: {error.strerror}"})
+
+    @property
+    def running(self) -> set[str]:
+        """The islands that have a running process."""
+        return set(self._running)
+
+    def pids(self, island: str) -> list[int]:
+        return [child.process.pid for child in self._running.get(island, ())]
+
+    def terminate(self, island: str) -> None:
+        """Sends SIGTERM to an island's processes."""
+        self._terminating.add(island)
+        self._signal(island, signal.SIGTERM)
+
+    def kill(self, island: str) -> None:
+        """Sends SIGKILL to an island's processes and their subprocesses."""
+        self._signal(island, signal.SIGKILL)
+
+    def end(self, island: str) -> None:
+        """Kills an island that has failed on another machine, letting local tracebacks finish."""
+        if island in self._running:
+            self._kill_remaining(island, self._running[island])
+
+    def close(self) -> None:
+        """Kills the remaining processes and waits for them."""
+        for island, children in list(self._running.items()):
+            self.kill(island)
+            for child in children:
+                os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOWAIT)
+        self._reap()
+        self._loop.remove_signal_handler(signal.SIGCHLD)
+
+    def _signal(self, island: str, signum: signal.Signals) -> None:
+        for child in self._running.get(island, []):
+            if signum == signal.SIGKILL:
+                child.is_killed |= not _has_ended(child)
+                _kill_group(child.process.pid)
+            # Only _reap waits for the child, so its pid cannot have been reused.
+            os.kill(child.process.pid, signum)
+
+    def _read(self, child: _Child) -> bool:
+        """Reads one chunk of output. Returns whether there may be more."""
+        try:
+            data = os.read(child.output, READ_BYTES)
+        except BlockingIOError:
+            return False
+        if not data:
+            self._loop.remove_reader(child.output)
+            return False
+        self._write_log(child.log, child.log_path, data)
+        *lines, child.partial = (child.partial + data).split(b"\n")
+        if len(child.partial) > MAX_LINE_BYTES:
+            lines.append(child.partial)
+            child.partial = b""
+        for line in lines:
+            self._emit(child, line)
+        return True
+
+    def _emit(self, child: _Child, line: bytes) -> None:
+        text = line[:MAX_LINE_BYTES].decode("utf-8", errors="replace")
+        if starts_traceback(text):
+            child.traceback_at_s = self._loop.time()
+        child.tail.append(text)
+        self._on_line(child.label, text)
+
+    def _reap(self) -> None:
+        for child in [child for children in self._running.values() for child in children]:
+            pid = child.process.pid
+            if not _has_ended(child):
+                continue
+            # The script's subprocesses must not outlive it or keep its pipe open.
+            _kill_group(pid)
+            child.process.wait()
+            self._drain_output(child)
+            self._handle_exit(child)
+
+    def _handle_exit(self, child: _Child) -> None:
+        """Records an exit. After an island's last one, reports the likeliest cause of failure."""
+        island, exit_ = child.island, _exit_of(child, self._loop.time())
+        others = self._running[island]
+        others.remove(child)
+        not_killed_by_us = exit_.signal != signal.SIGKILL or not child.is_killed
+        if (exit_.code or exit_.signal) and not_killed_by_us:
+            self._failed.setdefault(island, []).append(exit_)
+        if not others:
+            del self._running[island]
+            failed = self._failed.pop(island, [exit_])
+            self._on_exit(min(failed, key=lambda e: (e.is_secondary, e.failed_s)))
+        elif island in self._failed and island not in self._terminating:
+            self._kill_remaining(island, others)
+
+    def _kill_remaining(self, island: str, others: list[_Child]) -> None:
+        """Kills an island's other processes, after a grace period if any is printing a
+        traceback."""
+        since_s = self._loop.time() - TRACEBACK_GRACE_S
+        failing = [
+            child.traceback_at_s
+            for child in others
+            if (child.traceback_at_s or -math.inf) > since_s
+        ]
+        # A process that a signal has ended has taken its part of the checkpoint along.
+        may_save = not any(failed.signal for failed in self._failed.get(island, ()))
+        if not failing and not (may_save and self._is_saving(island)):
+            self.kill(island)
+            return
+
+        def kill_unless_restarted() -> None:
+            if self._running.get(island) is not others:
+                return
+            if may_save and self._is_saving(island):
+                self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)
+            else:
+                self.kill(island)
+
+        self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)
+
+    def _drain_output(self, child: _Child) -> None:
+        pieces = 0
+        # The bound exceeds a pipe's size, and ends the loop even if another process still writes.
+        while pieces < 64 and self._read(child):
+            pieces += 1
+        if child.partial:
+            self._emit(child, child.partial)
+        self._loop.remove_reader(child.output)
+        os.close(child.output)
+        child.log.close()
+
+
+def _has_ended(child: _Child) -> bool:
+    """Returns whether a child has exited, without reaping it.
+
+    Its pid thus stays reserved until its process group has been killed.
+    """
+    state = os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    return state is not None
+
+
+def _kill_group(leader: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, signal.SIGKILL)
+
+
+def _exit_of(child: _Child, now_s: float) -> Exit:
+    status = child.process.returncode
+    tail = tuple(child.tail)
+    message = exit_message(tail) if status > 0 else ""
+    return Exit(
+        island=child.island,
+        label=child.label,
+        pid=child.process.pid,
+        code=max(0, status),
+        signal=max(0, -status),
+        log=child.log_path,
+        tail=tail,
+        failure=parse_failure(tail) if status > 0 and not message else None,
+        said=message,
+        refused=message if status == EXIT_NO_RESTART else "",
+        failed_s=now_s if status < 0 or child.traceback_at_s is None else child.traceback_at_s,
+    )

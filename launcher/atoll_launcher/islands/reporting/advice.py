@@ -1,0 +1,22 @@
+"""Suggests remedies for common errors whose own messages offer none."""
+
+from __future__ import annotations
+
+import sys
+
+from atoll_launcher.islands.supervision.supervisor import NEVER_JOINED
+
+_TOO_FEW_ACCELERATORS = (
+    "this machine has too few accelerators for it: lower --nproc-per-node, or train on the CPU"
+)
+_ADVICE = {
+    NEVER_JOINED: "call it before the training",
+    "ModuleNotFoundError: ": f"install it for {sys.executable}, or correct its name",
+    "CUDA error: invalid device ordinal": _TOO_FEW_ACCELERATORS,
+    "No CUDA GPUs are available": _TOO_FEW_ACCELERATORS,
+}
+
+
+def advice_for(error: str) -> str:
+    """Returns the remedy for an error line, or an empty string if none is known."""
+    return next((advice for part, advice in _ADVICE.items() if part in error), "")

@@ -1,0 +1,62 @@
+"""Tells the user what happens to a launcher's job, on the display and in the file of events."""
+
+from __future__ import annotations
+
+import time
+
+from atoll.control.monitoring.discovery import metrics_endpoint
+from atoll.control.pb import control_pb2 as pb
+from atoll_launcher.islands.starting.job_plan import JobPlan
+from atoll_launcher.watch.display import Display
+from atoll_launcher.watch.events import Event, EventSink, Kind, Value
+
+
+def metrics_url(peer: pb.PeerStatus, *, secure: bool) -> str:
+    """Returns the URL of a local island's metrics.
+
+    Without certificates, they are served on loopback only (`IslandMetrics.serve`).
+    """
+    host = peer.info.endpoints[0].host if secure and peer.info.endpoints else "127.0.0.1"
+    scheme, address = metrics_endpoint(host, peer.report.metrics_port, secure=secure)
+    return f"{scheme}://{address}/metrics"
+
+
+class Announcer:
+    """Publishes the launcher's own events, and passes on those of the coordinator."""
+
+    def __init__(self, plan: JobPlan, display: Display, events: EventSink | None) -> None:
+        self.display = display
+        self._plan, self._events = plan, events
+        self._metrics_shown: set[tuple[str, int]] = set()
+
+    def publish(self, event: Event) -> None:
+        if self._events is not None:
+            self._events.write(event)
+        self.display.event(event)
+
+    def emit(self, kind: Kind, island: str = "", **fields: Value) -> None:
+        self.publish(Event(kind=kind, time_s=time.time(), island=island, fields=fields))
+
+    def note(self, message: str) -> None:
+        self.emit(Kind.NOTE, message=message)
+
+    def show_start(self) -> None:
+        self.emit(
+            Kind.LISTENING,
+            address=self._plan.address,
+            join_address=self._plan.join_address or self._plan.address,
+            job=self._plan.name,
+            log_dir=str(self._plan.log_dir),
+            metrics_port=self._plan.metrics_port,
+            authority="" if self._plan.authority is None else str(self._plan.authority),
+            secure=self._plan.identity is not None,
+        )
+        for note in filter(None, (self._plan.note, *self._plan.port_notes)):
+            self.note(note)
+
+    def show_metrics(self, peer: pb.PeerStatus) -> None:
+        island, port = peer.info.island, peer.report.metrics_port
+        if port and (island, port) not in self._metrics_shown:
+            self._metrics_shown.add((island, port))
+            url = metrics_url(peer, secure=self._plan.identity is not None)
+            self.note(f"{island} serves metrics on {url}")

@@ -1,0 +1,241 @@
+"""Finds the unfinished run of a command, so that the same command in the same folder continues it.
+
+A run is a log folder, and a folder of checkpoints in it. The record `.FOLDER.run` beside the latter
+names the command, and is locked while a launcher uses the run. No clock is read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import itertools
+import json
+import os
+import secrets
+import shlex
+import time
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from atoll.storage.checkpoint.local import sync_folder
+from atoll_launcher import exit_codes
+from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.watch import ended_jobs, running_jobs
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """What a launcher is asked to run.
+
+    Attributes:
+        command: A `digest_of` all that tells this command from another.
+        log_dir: The log folder, if the user has named one.
+        host_run: For a joiner, the `Run.name` that its coordinator gives, or "". None for a host.
+        is_new: Whether to leave an unfinished run behind.
+        has_url: Whether the run's folder only takes the checkpoints that fail at a URL.
+    """
+
+    job: str
+    command: str
+    log_dir: Path | None = None
+    host_run: str | None = None
+    is_new: bool = False
+    has_url: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Record:
+    command: str
+    name: str = ""
+    is_over: bool = False
+
+
+class Run:
+    """A claimed run. A host's `name` is FAMILY-NUMBER, and all runs of a command share FAMILY."""
+
+    def __init__(self, folder: Path, record: _Record, file: int | None, note: str = "") -> None:
+        self.folder, self.log_dir, self.name, self.note = folder, folder.parent, record.name, note
+        self._record, self._file = record, file
+        _write(file, record)
+
+    def finish(self) -> None:
+        """Lets the same command begin a new run."""
+        _write(self._file, replace(self._record, is_over=True))
+
+    def close(self) -> None:
+        """Releases the run, and removes its folder and record if it has stored nothing."""
+        with contextlib.suppress(OSError):
+            self.folder.rmdir()
+            _record_of(self.folder).unlink()
+        if self._file is not None:
+            os.close(self._file)
+
+
+def digest_of(*parts: object) -> str:
+    return hashlib.sha256(json.dumps(parts, default=str).encode()).hexdigest()[:16]
+
+
+def claim(wanted: Wanted) -> Run:
+    """Continues the command's unfinished run, or begins one. Raises LauncherError."""
+    family, name, note = secrets.token_hex(4), "", ""
+    for folder, record in [*_recorded(wanted), *_of_earlier_release(wanted)]:
+        family = record.name.partition("-")[0] or family
+        if record.is_over or running_jobs.is_saving_in(str(folder)):
+            continue
+        if (file := _lock(folder)) is None:
+            continue  # The same command is running.
+        is_left = wanted.is_new or _is_succeeded(record.name, wanted.host_run or "")
+        if _is_used(folder) and not is_left:
+            kept = _Record(command=wanted.command, name=wanted.host_run or record.name)
+            text = f"continuing the unfinished run in {folder.parent}; to begin anew, add --new"
+            return Run(folder, kept, file, text)
+        _write(file, replace(record, is_over=True))
+        os.close(file)
+        name = name if is_left else record.name  # Its joiners may have checkpoints.
+        note = _left_behind(folder) or note
+    note = "" if wanted.has_url else note or _of_another_command(wanted)
+    if wanted.host_run is None:
+        name = name or f"{family}-{secrets.token_hex(4)}"
+    folder = _new_folder(make_log_dir(wanted.log_dir, wanted.job))
+    record = _Record(command=wanted.command, name=wanted.host_run or name)
+    return Run(folder, record, _lock(folder), note)
+
+
+def _is_succeeded(name: str, host_run: str) -> bool:
+    """Returns whether the host has begun a new run since the one that a joiner was in."""
+    return name != host_run and name.partition("-")[0] == host_run.partition("-")[0]
+
+
+def _recorded(wanted: Wanted) -> Iterator[tuple[Path, _Record]]:
+    paths = wanted.log_dir.glob(".*.run") if wanted.log_dir else Path(".atoll").glob("*/.*.run")
+    for path in sorted(paths, reverse=True):
+        if (record := _read(path)) is not None and record.command == wanted.command:
+            yield path.resolve().with_name(path.stem[1:]), record
+
+
+def _last_folder(wanted: Wanted) -> tuple[Path, ended_jobs.EndedJob] | None:
+    """Returns the checkpoints of the last launcher here, if it ran a job of this name."""
+    last = ended_jobs.load()
+    if last is None or last.job != wanted.job:
+        return None
+    folders = Path(last.log_dir).glob("checkpoints*")
+    folder = max(folders, key=lambda path: (len(path.name), path.name), default=None)
+    return None if folder is None else (folder, last)
+
+
+def _of_earlier_release(wanted: Wanted) -> Iterator[tuple[Path, _Record]]:
+    """Releases up to 0.3 recorded no command, so their last run is known by the job's name."""
+    if wanted.has_url or (found := _last_folder(wanted)) is None:
+        return
+    folder, last = found
+    place = wanted.log_dir.resolve() if wanted.log_dir else Path(".atoll").resolve()
+    is_here = place == (folder.parent if wanted.log_dir else folder.parents[1])
+    is_unfinished = last.code not in exit_codes.TRAINED or "left" in last.message
+    if is_here and is_unfinished and not _record_of(folder).exists():
+        yield folder, _Record(command=wanted.command)
+
+
+def _of_another_command(wanted: Wanted) -> str:
+    found = _last_folder(wanted)
+    if found is None or (found[1].code is None and running_jobs.is_running_at(found[1].address)):
+        return ""
+    record = _read(_record_of(found[0]))
+    is_over = found[1].code in exit_codes.TRAINED if record is None else record.is_over
+    return "" if is_over else _left_behind(found[0])
+
+
+def _left_behind(folder: Path) -> str:
+    if not any(folder.glob("**/round-*")):
+        return ""
+    return (
+        "this is a new run. The last one is unfinished; to continue that one instead, set "
+        f"ATOLL_CHECKPOINT_URL={shlex.quote(str(folder))}"
+    )
+
+
+def _is_used(folder: Path) -> bool:
+    """Returns whether a folder holds a checkpoint, or knows of a site that may have one."""
+    return any(not path.name.startswith((".member-", ".tmp-")) for path in folder.glob("*"))
+
+
+def _new_folder(log_dir: Path) -> Path:
+    """Makes a folder that no other run has used."""
+    for number in itertools.count(1):
+        folder = log_dir / ("checkpoints" if number == 1 else f"checkpoints-{number}")
+        try:
+            folder.mkdir()
+        except FileExistsError:
+            continue
+        except OSError:
+            pass  # The islands report it, and train all the same.
+        break
+    return folder
+
+
+def _record_of(folder: Path) -> Path:
+    return folder.with_name(f".{folder.name}.run")
+
+
+def _read(path: Path) -> _Record | None:
+    try:
+        value = json.loads(path.read_text())
+        return _Record(
+            command=str(value["command"]), name=str(value["name"]), is_over=bool(value["is_over"])
+        )
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _lock(folder: Path) -> int | None:
+    """Opens a run's record. Returns None if another launcher has it, or it cannot be written."""
+    try:
+        file = os.open(_record_of(folder), os.O_RDWR | os.O_CREAT, 0o666)
+    except OSError:
+        return None
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(file)
+        return None
+    except OSError:
+        pass  # This file system has no locks.
+    with contextlib.suppress(OSError):
+        for parent in folder.parents[:2]:
+            sync_folder(parent)
+    return file
+
+
+def _write(file: int | None, record: _Record) -> None:
+    """Overwrites the record within one sector, which a loss of power cannot tear."""
+    if file is not None:
+        with contextlib.suppress(OSError):
+            os.pwrite(file, json.dumps(asdict(record)).ljust(255).encode() + b"\n", 0)
+            os.fsync(file)
+
+
+def make_log_dir(chosen: Path | None, job: str) -> Path:
+    """Creates the log directory, by default under `.atoll`, and returns its absolute path."""
+    try:
+        if chosen is not None:
+            chosen.mkdir(parents=True, exist_ok=True)
+            return chosen.resolve()
+        base = Path(".atoll")
+        base.mkdir(exist_ok=True)
+        # Keep the logs out of the user's repository.
+        (base / ".gitignore").write_text("*\n")
+        stem = f"{job}-{time.strftime('%Y%m%d-%H%M%S')}"
+        for number in range(1, 1000):
+            folder = base / (stem if number == 1 else f"{stem}-{number}")
+            try:
+                folder.mkdir()
+            except FileExistsError:
+                continue
+            return folder.resolve()
+        raise FileExistsError(0, "too many runs in one second")
+    except OSError as error:
+        raise LauncherError(
+            f"cannot write logs to {chosen or Path('.atoll').resolve()}: {error.strerror}; "
+            "choose another folder with --log-dir"
+        ) from error

@@ -1,0 +1,1 @@
+"""Connects the supervisor, the processes and the coordinator. Start at `job.py`."""

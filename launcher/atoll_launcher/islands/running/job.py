@@ -1,0 +1,242 @@
+"""Runs a job's local islands by connecting the supervisor, the processes and the coordinator.
+
+    IslandProcesses --exits---> ExitReports --+
+    coordinator ----------> CoordinatorNews --+--events--> Supervisor --actions--> Job
+    signals, spot notices -------> Stopping --+                                     |
+    operators, the watchdog -----> Restarts --+                  IslandProcesses <--+
+
+`Announcer` shows what happens, `History` remembers it, and `Ending` sums it up. Everything runs on
+one event loop on the main thread, except that the display has its own thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any, assert_never
+
+from atoll.control.pb import control_pb2 as pb
+from atoll.storage.checkpoint.status import END, SAVE
+from atoll_launcher.inside.request import NOTE
+from atoll_launcher.islands.processes.exits import Exit
+from atoll_launcher.islands.processes.restarts import Restarts
+from atoll_launcher.islands.processes.saves import Saves
+from atoll_launcher.islands.reporting.announcer import Announcer
+from atoll_launcher.islands.reporting.history import History
+from atoll_launcher.islands.reporting.log_service import LogFile, LogService
+from atoll_launcher.islands.reporting.report import build_report
+from atoll_launcher.islands.resuming.stored import Stored
+from atoll_launcher.islands.running.coordinator_news import CoordinatorNews
+from atoll_launcher.islands.running.ending import Ending
+from atoll_launcher.islands.running.exit_reports import ExitReports
+from atoll_launcher.islands.running.island_processes import IslandProcesses, ProcessCallbacks
+from atoll_launcher.islands.running.stopping import Stopping
+from atoll_launcher.islands.starting.job_plan import JobPlan
+from atoll_launcher.islands.supervision import supervisor_events as sv
+from atoll_launcher.islands.supervision.supervisor import Supervisor
+from atoll_launcher.islands.supervision.supervisor_driver import SupervisorDriver
+from atoll_launcher.watch.display import Display
+from atoll_launcher.watch.events import EventSink, Kind
+
+HOST = socket.gethostname()
+
+
+class Job:
+    """Executes a JobPlan. Create it on the event loop and call `run` once."""
+
+    def __init__(self, plan: JobPlan, display: Display, events: EventSink | None) -> None:
+        self._plan = plan
+        self._loop = asyncio.get_running_loop()
+        self._announcer = announcer = Announcer(plan, display, events)
+        self._history = history = History()
+        has_location = bool(plan.checkpoint_folder) or plan.has_checkpoint_url
+        self._saves = saves = Saves(self._loop, has_location=has_location, leave_s=plan.leave_s)
+        supervisor = Supervisor(
+            plan.names,
+            max_restarts=plan.max_restarts,
+            floor=max(plan.floor, plan.first_floor),
+            hosts=plan.hosts,
+            leave_s=plan.leave_s,
+        )
+        self._feed = feed = SupervisorDriver(supervisor, self._act)
+        self._processes = IslandProcesses(
+            plan,
+            saves,
+            announcer,
+            ProcessCallbacks(
+                on_line=self._on_line,
+                on_exit=lambda ended: self._exits.on_exit(self._restarts.explain(ended)),
+                on_nodes_exit=lambda ended, is_final: self._exits.on_nodes_exit(ended, is_final),
+                show_exit=lambda ended: self._exits.show(ended),
+                leave=lambda: feed(sv.LeaveRequested(within_s=plan.leave_s)),
+            ),
+        )
+        children, nodes = self._processes.children, self._processes.nodes
+        self._restarts: Restarts = Restarts(plan.names, children, feed)
+        self._stopping = stopping = Stopping(plan, feed, saves, announcer, nodes)
+        news = CoordinatorNews(
+            plan,
+            feed,
+            children=children,
+            history=history,
+            restarts=self._restarts,
+            stopping=stopping,
+            saves=saves,
+            announcer=announcer,
+        )
+        self._observer = news.observer
+        self._exits: ExitReports = ExitReports(
+            plan,
+            feed,
+            history=history,
+            stopping=stopping,
+            saves=saves,
+            observer=news.observer,
+            announcer=announcer,
+            nodes=nodes,
+        )
+        self._logs = self._log_service()
+        self.ending = Ending(
+            plan, supervisor.islands, news=news, history=history, stopping=stopping, saves=saves
+        )
+        self.stored = Stored()
+        """What the islands have left behind, once `run` has returned."""
+        self._outcome: asyncio.Future[sv.Finish] = self._loop.create_future()
+        self._noted: set[str] = set()
+        self._background: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> tuple[sv.Finish, Exit | None]:
+        """Runs until all islands have ended.
+
+        Returns:
+            The outcome, and the failure to show to the user, if any: the one that made the job
+            fail, or else one from which an island never recovered.
+        """
+        self._stopping.handle_signals()
+        self._announcer.show_start()
+        self._loop.set_exception_handler(self._on_loop_exception)
+        observing = asyncio.ensure_future(self._observer.run())
+        logs = asyncio.ensure_future(self._logs.run())
+        self._saves.follow(
+            self._on_saving,
+            self._announcer.note,
+            self._restarts.on_coming_back,
+            self._stopping.on_running_on,
+        )
+        nodes = self._processes.nodes
+        try:
+            if nodes is not None:
+                await nodes.open()
+            self._feed(sv.Begin())
+            outcome_or_observer: list[asyncio.Future[Any]] = [self._outcome, observing]
+            with self._stopping.spot_notices():
+                await asyncio.wait(outcome_or_observer, return_when=asyncio.FIRST_COMPLETED)
+            if observing.done():
+                observing.result()  # The observer only ends by raising.
+            outcome = await self._outcome
+            await self.ending.settle()
+        finally:
+            if nodes is not None:
+                await nodes.close(self._stopping.reason or "its launcher has ended")
+            observing.cancel()
+            logs.cancel()
+            tasks = (observing, logs, *self._background, *self._exits.tasks)
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._observer.close()
+            await self._processes.close()
+            self._saves.close()
+        outcome, self.stored, failure = self.ending.sum_up(outcome)
+        self._announcer.emit(
+            Kind.FINISHED,
+            code=outcome.code,
+            message=outcome.message,
+            cause="" if failure is None else f"{failure.label}: {failure.cause}",
+            stored_round=self.stored.newest.stored_round,
+            stored_in=self.stored.newest.url,
+        )
+        return outcome, failure
+
+    def _act(self, action: sv.Action) -> None:
+        emit, children = self._announcer.emit, self._processes.children
+        match action:
+            case sv.Start():
+                self._history.start(action.island)
+                self._processes.start(action.island, action.attempt)
+            case sv.Restarting():
+                emit(Kind.RESTARTING, action.island, attempt=action.attempt, wait_s=action.wait_s)
+            case sv.GaveUp():
+                emit(Kind.GAVE_UP, action.island, reason=action.reason)
+            case sv.Waiting():
+                self._announcer.note(action.message)
+            case sv.AnnounceStop():
+                self._stopping.reason = action.message
+                if not self._plan.hosts:
+                    self._announcer.note(f"stopping: {action.message}")
+                else:  # The coordinator announces the stop to all islands and launchers.
+                    task = asyncio.ensure_future(self._observer.stop_job(action.message))
+                    self._background.add(task)
+            case sv.Terminate() | sv.Kill() if self._processes.withdraw(
+                self._stopping.reason or "stopped"
+            ):
+                pass  # There is no process to signal.
+            case sv.Terminate(island=island) if self._stopping.reason:
+                self._saves.order(island, SAVE if self._plan.hosts else END)
+                self._saves.when_done(island, lambda: children.terminate(island))
+            case sv.Terminate():
+                children.terminate(action.island)
+            case sv.Kill():
+                self._restarts.kill(action.island)
+            case sv.Finish():
+                if not self._outcome.done():
+                    self._outcome.set_result(action)
+            case _:
+                assert_never(action)
+
+    def _log_service(self) -> LogService:
+        restart = self._restarts.restart
+        return LogService(
+            {
+                one.label(shard): LogFile(island=island.name, path=self._plan.log(one, shard))
+                for island in self._plan.islands
+                for one in (island, *island.workers)
+                for shard in range(one.count)
+            },
+            self._observer,
+            news=self._build_report,
+            dismiss=self._restarts.dismiss,
+            roll_back=lambda island: restart(island, "the job is rolled back", may_save=True),
+            restart=lambda island: restart(island, "an operator has restarted it"),
+            stored=self._plan.stored,
+        )
+
+    def _build_report(self) -> pb.LauncherNews:
+        return build_report(
+            self._feed.supervisor.islands,
+            self._history.last_exits,
+            self._processes.troubles,
+            host=HOST,
+            now_s=self._loop.time(),
+            pids=self._processes.children.pids,
+        )
+
+    def _on_line(self, label: str, text: str) -> None:
+        if not (note := text.partition(NOTE)[2]):
+            self._exits.last_words.line(label, text)
+        elif note not in self._noted:
+            self._noted.add(note)
+            self._announcer.note(note)
+        self._logs.line(label, text)
+
+    def _on_saving(self, island: str) -> None:
+        if island in self._plan.names:
+            self._feed(sv.Saving(island=island))
+
+    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Fails the run if one of the launcher's callbacks raises. It would hang otherwise."""
+        error = context.get("exception")
+        # gRPC's poller raises a harmless BlockingIOError when its wake-up was already consumed.
+        is_ours = isinstance(error, Exception) and not isinstance(error, BlockingIOError)
+        if is_ours and not self._outcome.done():
+            self._outcome.set_exception(error or RuntimeError(context["message"]))
+        else:
+            loop.default_exception_handler(context)

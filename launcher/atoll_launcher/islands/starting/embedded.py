@@ -1,0 +1,105 @@
+"""Runs the coordinator of a standalone job, inside the launcher's own process and event loop."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from atoll.control.rpc.relay_options import RelayOptions
+from atoll.control.rpc.server import CoordinatorServer
+from atoll.control.rpc.server_options import ServerOptions, job_options
+from atoll.control.store.locate import open_store
+from atoll.control.trust.exposure import check_coordinator
+from atoll.system.config import BUSY_S, parse_address
+from atoll_launcher.islands.resuming.known_checkpoints import HostMemory, local_root
+
+# Local islands reach a coordinator that listens on a wildcard address through loopback.
+ANY_HOST = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+HOST_ENDED = "the launcher that hosts the coordinator has ended"
+
+
+def is_shutdown(stop_message: str) -> bool:
+    """Returns whether a job was stopped only because its coordinator's machine shuts down."""
+    return stop_message == HOST_ENDED or stop_message.endswith(" got SIGTERM")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EmbeddedCoordinator:
+    """The coordinator's options. Port 0 picks a free port; `metrics_port` -1 turns metrics off."""
+
+    job: str
+    listen: str
+    min_islands: int
+    store: str
+    metrics_port: int
+    authority: Path | None = None
+    """Directory of the job's certificate authority. If set, clients need certificates."""
+    insecure: bool = False
+    busy_s: float = BUSY_S
+    islands: frozenset[str] = frozenset()
+    """The islands that run on this machine, under this launcher."""
+    relay: RelayOptions | None = None
+    """None forbids relaying through this process."""
+    checkpoints: str = ""
+    """Where those islands save."""
+    run: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunningCoordinator:
+    """The address of a running coordinator. `metrics_port` is 0 if metrics are off."""
+
+    address: str
+    metrics_port: int
+    relay_note: str = ""
+
+
+def _tls_options(authority: Path | None) -> dict[str, Any]:
+    if authority is None:
+        return {}
+    from atoll.coordinator import trust_options
+
+    return trust_options(authority / "coordinator", authority)
+
+
+@contextlib.asynccontextmanager
+async def run_embedded(wanted: EmbeddedCoordinator) -> AsyncIterator[RunningCoordinator]:
+    """Runs a coordinator for the duration of the context. Raises ConfigError if it cannot start."""
+    check_coordinator(
+        listen=wanted.listen,
+        advertise="",
+        trusted=wanted.authority is not None,
+        insecure=wanted.insecure,
+    )
+    options = job_options(wanted.job, wanted.min_islands, wanted.busy_s)
+    store = open_store(wanted.store, job=wanted.job)
+    if store.where == HostMemory.where and (root := local_root(wanted.checkpoints)) is not None:
+        store = memory = HostMemory(root, wanted.islands)
+        options = replace(options, stored=tuple(memory.elsewhere.items()))
+    server = CoordinatorServer(
+        ServerOptions(
+            coordinator=options,
+            listen=wanted.listen,
+            relay=wanted.relay,
+            store=store,
+            run=wanted.run,
+            own_islands=wanted.islands,
+            **_tls_options(wanted.authority),
+        )
+    )
+    port = await server.start()
+    try:
+        metrics_port = 0
+        if wanted.metrics_port >= 0:
+            metrics_port = server.serve_http(wanted.metrics_port, "127.0.0.1")
+        host = parse_address(wanted.listen)[0]
+        host = ANY_HOST.get(host, host)
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        yield RunningCoordinator(
+            address=address, metrics_port=metrics_port, relay_note=server.relay.note
+        )
+    finally:
+        await server.stop(HOST_ENDED)

@@ -1,0 +1,1 @@
+"""Decides on every start, restart and stop of an island. Start at `supervisor.py`."""

@@ -1,0 +1,127 @@
+"""Assigns accelerators to local islands, avoiding those that other launchers use.
+
+A reservation is a name bound in the kernel's abstract socket namespace, one for each island that
+uses an accelerator. Binding is atomic, needs no directory, and is undone however the launcher dies.
+Launchers in other network namespaces are invisible.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from atoll_launcher.machine.accelerators import Accelerator, accelerators
+
+MAX_USERS = 64
+"""Islands beyond this number share an accelerator without a reservation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IslandAccelerators:
+    """The accelerators of one island, which it keeps across restarts."""
+
+    variable: str
+    seen: tuple[Accelerator, ...]
+
+    def environment(self, local_rank: int) -> dict[str, str]:
+        """Returns the variable that exposes them to a process, which picks one by LOCAL_RANK."""
+        seen = self.seen
+        if seen[0].is_mig:  # A process sees only the first MIG device in the list.
+            seen = (seen[local_rank % len(seen)],)
+        return {self.variable: ",".join(device.id for device in seen)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcceleratorRequest:
+    """A request for accelerators.
+
+    `each` is the number per island. If it is 0, every island sees all accelerators. If it is None,
+    an island gets one per process, or an equal part of the free ones if `processes` is None too.
+    """
+
+    islands: int
+    processes: int | None = None
+    each: int | None = None
+
+
+class AcceleratorShares:
+    """Reserves a launcher's accelerators until `close`.
+
+    `by_island` is empty if the islands' environment stays unchanged. `note` is a warning for the
+    user, if any.
+    """
+
+    def __init__(self, request: AcceleratorRequest, env: Mapping[str, str]) -> None:
+        self._reservations: list[socket.socket] = []
+        self.by_island: tuple[IslandAccelerators, ...] = ()
+        self.note = ""
+        if request.each == 0:
+            return
+        available = accelerators(env)
+        if not available.seen:
+            return
+        free = self._count_free(available.seen)
+        each = request.each or request.processes or max(1, free // request.islands)
+        taken = [self._reserve(available.seen, each) for _ in range(request.islands)]
+        self.by_island = tuple(
+            IslandAccelerators(variable=available.variable, seen=seen) for seen in taken
+        )
+        self.note = _shortage_warning(len(available.seen), free, each, request)
+
+    def close(self) -> None:
+        """Releases the accelerators."""
+        for reservation in self._reservations:
+            reservation.close()
+        self._reservations.clear()
+
+    def _reserve(self, seen: Sequence[Accelerator], count: int) -> tuple[Accelerator, ...]:
+        """Reserves the least used accelerators, and returns them in the machine's order."""
+        mine: set[int] = set()
+        for user in range(MAX_USERS):
+            for position, device in enumerate(seen):
+                if len(mine) < count and position not in mine:
+                    reservation = _try_reserve(device, user)
+                    if reservation is not None:
+                        self._reservations.append(reservation)
+                        mine.add(position)
+        return tuple(device for position, device in enumerate(seen) if position in mine) or tuple(
+            seen
+        )
+
+    def _count_free(self, seen: Sequence[Accelerator]) -> int:
+        reservations = [
+            reservation for device in seen if (reservation := _try_reserve(device, 0)) is not None
+        ]
+        for reservation in reservations:
+            reservation.close()
+        return len(reservations)
+
+
+def _try_reserve(device: Accelerator, user: int) -> socket.socket | None:
+    """Reserves an accelerator as its user number `user`. Returns None if that number is taken."""
+    reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    try:
+        reservation.bind(f"\0atoll-accelerator/{device.name}/{user}"[:107])
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            reservation.close()
+            return None
+    return reservation
+
+
+def _shortage_warning(total: int, free: int, each: int, request: AcceleratorRequest) -> str:
+    """Returns a warning if there are too few accelerators, else an empty string."""
+    needed = each * request.islands
+    if needed <= free:
+        return ""
+    what = f"{total} accelerator{'s' * (total > 1)}"
+    if free < total:
+        what += f", {total - free} of them in use by other islands here,"
+    of_each = f" of {request.processes} processes" if request.processes else ""
+    islands = f"{request.islands} island{'s' * (request.islands > 1)}{of_each}"
+    if request.islands == 1 and free == total:  # This island alone needs more than exist.
+        return f"{what} for {islands}: a process with LOCAL_RANK {total} or more has none"
+    missing = f"; of each, LOCAL_RANK {total} and above have none" if each > total else ""
+    return f"{what} for {islands}: they are shared{missing}"

@@ -1,0 +1,185 @@
+"""A trainer joins without an edit, and a plain loop that never joins is named."""
+
+import json
+import os
+import re
+import sys
+import types
+
+import pytest
+import torch
+
+import forked
+from atoll.errors import MisuseError
+from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.inside import hooks, vllm_servers
+from atoll_launcher.inside.request import NOTE, CallbackRequest, parse_method, parse_options
+from atoll_launcher.islands.starting import preflight
+
+SCRIPT = """
+import json, os, sys
+sys.modules["torchao"] = None
+import torch
+from torch import nn
+
+torch.manual_seed(0)
+net, inputs = nn.Linear(4, 1), torch.randn(64, 4)
+if sys.argv[1] == "transformers":
+    from transformers import Trainer, TrainingArguments
+
+    class Model(nn.Sequential):
+        def forward(self, x):
+            return dict(loss=self[0](x).square().mean())
+
+    arguments = TrainingArguments(
+        "out", num_train_epochs=2, use_cpu=True, save_strategy="no", report_to=[]
+    )
+    trainer = Trainer(Model(net), arguments, train_dataset=[dict(x=x) for x in inputs])
+    steps, callbacks = trainer.train().global_step, trainer.callback_handler.callbacks
+else:
+    import lightning.pytorch as pl
+
+    class Module(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = net
+        def training_step(self, batch):
+            return self.net(batch).square().mean()
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    trainer = pl.Trainer(max_epochs=2, accelerator="cpu", logger=False, enable_checkpointing=False)
+    trainer.fit(Module(), torch.utils.data.DataLoader(inputs, 8))
+    steps, callbacks = trainer.global_step, trainer.callbacks
+method = next(one.rounds.method for one in callbacks if hasattr(one, "rounds"))
+with open(os.environ["ATOLL_ISLAND"], "w") as file:
+    json.dump([steps, type(method).__name__, method.round, net.weight.tolist()], file)
+"""
+
+
+def test_python_runs_atoll_as_a_module():
+    done = forked.run(["-m", "atoll", "--version"], imported=None)
+    assert (done.returncode, done.stdout.split()[0]) == (0, "atoll")
+
+
+def test_a_method_and_its_options_are_read_from_text():
+    assert parse_method("streaming-diloco") == "StreamingDiLoCo"
+    options = parse_options("sync_every=10,codec=int8, private=true,betas=(0.9,0.5)")
+    assert options == {"sync_every": 10, "codec": "int8", "private": True, "betas": (0.9, 0.5)}
+    for parse, text in ((parse_method, "SGD"), (parse_options, "sync_every")):
+        with pytest.raises(ValueError, match="expected"):
+            parse(text)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_an_unchanged_trainer_trains_one_model_on_two_islands(tmp_path, library):
+    pytest.importorskip(library)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "job.toml").write_text('[run]\nmethod = "diloco"\n')
+    words = "run --standalone --plain --quiet --islands 2 --config job.toml"
+    words += f" --method-options sync_every=2 train.py {library}"
+    done = forked.run(["-m", "atoll", *words.split()], imported=None, cwd=tmp_path, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("Trainer gets atoll's callback (diloco sync_every=2)") == 1
+    first, second = (json.loads((tmp_path / f"island-{n}").read_text()) for n in range(2))
+    assert first == second
+    assert first[:3] == [8, "DiLoCo", 4]
+
+
+def test_a_script_that_joins_by_itself_is_left_as_it_is(monkeypatch, capsys):
+    monkeypatch.setattr(os, "environ", CallbackRequest().variables({}))
+    trainers = hooks.Trainers(CallbackRequest(method="DiLoCo"))
+    trainers.join(bool)
+    trainer = types.SimpleNamespace(callbacks=[])
+    assert trainers.fit(lambda trainer: "trained", trainer) == "trained"
+    assert trainer.callbacks == []
+    assert "--method and --method-options do nothing" in capsys.readouterr().err
+    assert not hooks.request_in(os.environ).is_wanted, "nor do the programs that it starts join"
+
+
+@pytest.mark.parametrize("is_wanted", [True, False])
+def test_one_flag_turns_the_callback_off(monkeypatch, is_wanted):
+    monkeypatch.setattr(os, "environ", CallbackRequest(is_wanted=is_wanted).variables({}))
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    hooks.install()
+    assert ("transformers.trainer" in sys.meta_path[0]._hooks) == is_wanted
+
+
+@pytest.mark.parametrize(("steps", "joins", "warns"), [(2, 0, True), (2, 5, False), (0, 30, False)])
+def test_a_loop_that_trains_without_joining_is_named(monkeypatch, capsys, steps, joins, warns):
+    """The thread's sleeps stand for the script's steps. It `joins` after so many of them."""
+    model, sleeps = torch.nn.Linear(1, 1), []
+    inner = torch.optim.SGD(model.parameters())
+
+    def sleep(seconds):
+        sleeps.append(seconds)
+        for _ in range(steps):
+            model(torch.ones(1)).backward()
+            inner.step()
+            inner.zero_grad()
+
+    monkeypatch.setattr(hooks, "time", types.SimpleNamespace(sleep=sleep))
+    watch = hooks.LoopWatch(lambda: 0 < joins <= len(sleeps))
+    watch.add(bool, inner)
+    watch.thread.join()
+    assert (f"{NOTE}the script trains but" in capsys.readouterr().err) == warns
+    assert not warns or sum(sleeps) < 30
+
+
+@pytest.fixture
+def vllm(monkeypatch, tmp_path):
+    """Returns a function that connects a new island to a server, and returns its group's port."""
+
+    class VLLMClient:
+        def __init__(self, server):
+            self.base_url, self.group_port = f"{tmp_path}/{server}", 51216
+
+        def init_communicator(self):
+            if self.base_url.endswith("used"):
+                raise OSError("Weight update group already initialized")
+
+    def connect(server):
+        islands.append({})
+        monkeypatch.setattr(vllm_servers, "_reserved", islands[-1])
+        (client := VLLMClient(server)).init_communicator()
+        return client.group_port
+
+    islands = []
+    vllm_servers.watch(types.SimpleNamespace(VLLMClient=VLLMClient))
+    yield connect
+    for reservation in (one for island in islands for one in island.values()):
+        reservation.close()
+
+
+def test_islands_on_one_machine_share_neither_a_vllm_server_nor_its_port(vllm):
+    assert vllm("first") != vllm("second")
+    with pytest.raises(MisuseError, match="a server for each island"):
+        vllm("first")
+
+
+def test_a_vllm_server_that_refuses_a_restarted_island_is_explained(vllm):
+    with pytest.raises(OSError, match="start it again when its island restarts"):
+        vllm("used")
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("swift infer lora.yaml", "expected swift sft|pt|rlhf FILE.yaml"),
+        ("axolotl train lora.yaml --launcher=torchrun", "pass --nproc-per-node"),
+        ("llamafactory-cli train lora.yaml", "llamafactory is not installed"),
+    ],
+)
+def test_a_tool_that_cannot_train_is_refused_before_the_job_starts(words, error):
+    name, *arguments = words.split()
+    with pytest.raises(LauncherError, match=re.escape(error)):
+        preflight.command_of(name, arguments, is_module=False)
+
+
+def test_a_script_may_have_the_name_of_a_tool(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "swift").touch()
+    assert preflight.command_of("swift", ["sft"], is_module=False) == ("swift", "sft")
