@@ -8,7 +8,7 @@ needs them.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.control.progress.settings import HOLDS_AT_ZERO, LEAD
 from atoll.methods import traffic
@@ -17,12 +17,12 @@ from atoll.methods.error_feedback import Residual
 from atoll.model.flat.encoded import CODECS
 from atoll.model.flat.exact import BLOCK, ExactNumbers, exact_ranges
 from atoll.system.options import PLANS, codec_name, one_of
-from atoll.training.rounds.device_mean import AcceleratorMean
+from atoll.training.rounds.device_mean import AcceleratorMean, Summed
 from atoll.training.rounds.exchange import Exchange, Exchanged, Mean, Staged
 from atoll.training.rounds.options import restrict
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     import torch
 
@@ -208,9 +208,21 @@ class AllReduce(Exchange[Mean]):
         super().drop_work()
         for residual in self.residuals:
             residual.e.zero_()
+            residual.note_summed(Summed())
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         return {f"residual.{n}": residual.e for n, residual in enumerate(self.residuals)}
+
+    def own_values(self) -> dict[str, Any]:
+        return {"summed": [[*residual.summed] for residual in self.residuals]}
+
+    def take_own_values(self, values: Mapping[str, Any], *, is_same_layout: bool) -> None:
+        stored = [Summed(*one) for one in values.get("summed", ())]
+        if not (is_same_layout and len(stored) == len(self.residuals)):  # It may lie anywhere.
+            share = min((one.share for one in stored), default=1.0)
+            stored = [Summed(0, len(residual.e), share) for residual in self.residuals]
+        for residual, summed in zip(self.residuals, stored, strict=True):
+            residual.note_summed(summed)
 
     def bytes_per_round(self, members: int) -> float:
         from atoll import _core

@@ -20,11 +20,13 @@ Thread: whichever runs the exchange; one at a time.
 from __future__ import annotations
 
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Literal
 
 from atoll.model.flat import encoded, passes
 from atoll.system.accelerator.bus import chunks
 from atoll.system.accelerator.host_memory import pinned
+from atoll.training.rounds.device_mean import Summed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,6 +120,8 @@ class Residual:
         else:
             self.e = torch.zeros(numel, device=device, dtype=torch.float32)
         self.codec = codec
+        self.summed = Summed()
+        """Where `e` holds the rounding of a mean, divided by the share that this member had."""
         self._next_e = self.e.new_empty(0)  # only `fed` needs it
 
     def keep_unchanged(self, keeps: bool) -> None:
@@ -125,6 +129,24 @@ class Residual:
 
     def move_to(self, device: torch.device) -> None:
         self.e = self.e.to(device)
+
+    def note_summed(self, summed: Summed) -> None:
+        self.summed = summed if self.covers_mean else Summed()
+
+    def factors(self, span: slice, now: Summed) -> list[tuple[slice, float]]:
+        """Returns the parts of e[span] that must shrink for this op, and by which factors.
+
+        The mean gets e times this member's share, so the rounding of an earlier mean must be
+        multiplied by the old share over the new one, or a lost heavy island would inflate it. Where
+        others sum, the numbers are sent before the share is known, and it is taken to be 1.
+        """
+        first, last = max(span.start, self.summed.begin), min(span.stop, self.summed.end)
+        cuts = first, *(min(max(at, first), last) for at in (now.begin, now.end)), last
+        return [
+            (slice(begin - span.start, end - span.start), self.summed.share / share)
+            for (begin, end), share in zip(pairwise(cuts), (1.0, now.share, 1.0), strict=True)
+            if begin < end and share > self.summed.share
+        ]
 
     def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
         """Turns a chunk of Delta into the message m = C(e + Delta), in place. `e` is that chunk of

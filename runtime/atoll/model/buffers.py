@@ -131,11 +131,13 @@ class SharedBuffers:
     def nbytes(self) -> int:
         return sum(flat.nbytes for flat in self._shared)
 
-    def take_whole(self, sent: Sequence[bytes]) -> None:
-        """Makes the mean of these islands' `Contribution.whole` the shared values."""
-        if islands := [_parted(data, self._shared) for data in sent]:
+    def take_whole(self, sent: Sequence[tuple[bytes, float]]) -> None:
+        """Makes the weighted mean of these islands' `Contribution.whole` the shared values."""
+        if islands := [(_parted(data, self._shared), weight) for data, weight in sent]:
             self._shared = [
-                _mean([(flats[index], 1.0) for flats in islands], before).to(before.dtype)
+                _mean([(flats[index], weight) for flats, weight in islands], before).to(
+                    before.dtype
+                )
                 for index, before in enumerate(self._shared)
             ]
         self.lags, self.is_whole_due, self._was_whole = False, False, True

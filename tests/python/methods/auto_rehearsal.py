@@ -19,9 +19,11 @@ def rehearse(
     steps_s: Sequence[float],
     exchange_s: Callable[[str], float],
     served: Callable[[int], int] = lambda round_: 0,
+    goal: Callable[[int], int] | None = None,
 ) -> Iterator[Settings]:
     """Yields each round's settings. `steps_s` is by island, `exchange_s` by codec, and the bytes
-    `served` to joiners by round."""
+    `served` to joiners by round. `goal` returns the length that the loop has announced after so
+    many steps. A step has one sample on each island."""
     progress_state, last_s = (
         state.ProgressState(plans=(state.RoundPlan(round=0, changed=policy.first),)),
         0.0,
@@ -31,10 +33,13 @@ def rehearse(
             return
         yield (now := progress_state.plan_of(round_).changed)
         timing = Timing("", 0.0, last_s, len(steps_s) ** -0.5, served_bytes=served(round_))
+        taken = [
+            now.get(SLOW, {}).get(f"island-{n}", now["sync_every"]) for n in range(len(steps_s))
+        ]
         reports = [
             RoundReport(
-                work=Work(now.get(SLOW, {}).get(f"island-{n}", now["sync_every"])),
-                goal=Work(steps),
+                work=Work(taken[n], taken[n]),
+                goal=Work(goal(progress_state.done.steps + now["sync_every"]) if goal else steps),
                 timing=replace(timing, island=f"island-{n}", step_s=step_s),
             )
             for n, step_s in enumerate(steps_s)

@@ -311,6 +311,50 @@ def test_the_gain_warms_up_and_the_run_keeps_the_length_of_its_steps(steps, cost
     assert statistics.fmean(parts) == pytest.approx(1, abs=0.05)
 
 
+def warm_up_of(steps, goal=None, sync_every=12, **options):
+    """Returns the factor of each step."""
+    policy = AutoPolicy(given={"sync_every": sync_every}, **options)
+    rounds = rehearse(policy, steps, [1] * 4, lambda _: 5, goal=goal)
+    return [one.get("warm_up", 1) for one in rounds for _ in range(one["sync_every"])]
+
+
+@pytest.mark.parametrize("epoch", [60, 100, 1000, 4000])
+def test_epochs_get_the_same_warm_up_whether_or_not_the_loop_has_announced_them(epoch):
+    one_by_one, announced = (
+        warm_up_of(6 * epoch, goal, samples=lambda: 4 * epoch)
+        for goal in (lambda done: (done // epoch + 1) * epoch, None)
+    )
+    assert one_by_one == announced
+    assert max(announced) < 1.12
+    assert min(announced) < 0.5 or epoch < 1000
+    assert statistics.fmean(announced) == pytest.approx(1, abs=0.01)
+
+
+@settings(derandomize=True, max_examples=30, deadline=None)
+@given(st.lists(st.integers(1, 2000), min_size=1, max_size=6), st.integers(4, 40))
+def test_a_warm_up_makes_up_only_for_what_it_has_shortened(ends, steps):
+    """The script moves the end of its run whenever that is reached."""
+    factors = warm_up_of(
+        max(ends), lambda done: min((at for at in ends if at > done), default=done), steps
+    )
+    assert all(total < 1.001 * at for at, total in enumerate(itertools.accumulate(factors), 1))
+
+
+def test_only_the_sparse_one_of_two_optimizers_gets_no_warm_up():
+    dense, table = (torch.nn.Parameter(torch.zeros(4, 4)) for _ in range(2))
+    optimizers = torch.optim.AdamW([dense], 0.1), torch.optim.SparseAdam([table], 0.1)
+    hooks = InnerStep(optimizers[0], acts=True)
+    hooks.include(optimizers[1])
+    now = recipe.Situation(islands=4, step=0, total_steps=2400, exchange_steps=10)
+    hooks.adjust(plan := recipe.choose(now, {"sync_every": 12}))
+    dense.grad, table.grad = torch.ones(4, 4), torch.ones(4, 4).to_sparse()
+    for one in optimizers:
+        one.step()
+    assert plan["warm_up"] < 0.3
+    assert -dense[0, 0].item() == pytest.approx(0.1 * plan["inner_gain"])
+    assert -table[0, 0].item() == pytest.approx(0.1 * 2 / outer_gain(plan), rel=0.01)
+
+
 @pytest.mark.parametrize(
     ("steps", "facts"), [(3, {}), (30, {"islands": 1}), (30, {"normalizes": False})]
 )

@@ -323,6 +323,22 @@ def test_large_statistics_end_current_and_equal(kind, options, channels, limits)
                 assert island.model.norm.running_var.unique().tolist() == [2]
 
 
+@pytest.mark.in_memory
+@pytest.mark.parametrize("channels", [64, 30_000], ids=["in the memo", "in an op of their own"])
+@pytest.mark.parametrize(
+    "options", [{}, {"fragments": 2, "delay_steps": 1}], ids=["whole", "turns"]
+)
+def test_statistics_are_averaged_with_the_islands_weights(channels, options):
+    def on_step(job, island, round_, step):
+        island.method.rounds.tally.give_weight({"a": 9.0, "b": 1.0}[island.name])
+        island.model.norm.running_mean.fill_({"a": 2.0, "b": 12.0}[island.name])
+
+    make, model = method("Auto", **options), lambda: with_statistics(channels)
+    job = run_job(make, founders=2, on_step=on_step, model=model, rounds=5)
+    for island in job.islands:
+        assert island.model.norm.running_mean.unique().tolist() == [3]
+
+
 def test_an_export_in_mid_run_has_current_statistics_and_older_checkpoints_open(tmp_path):
     model, url = with_statistics(150_000), str(tmp_path / "checkpoints")
     with atoll.join({"metrics_port": -1, "checkpoint_url": url}) as session:

@@ -17,6 +17,8 @@ SLOW = "slow"
 STEADY_GAIN = "steady_gain"
 """A policy may add this setting: `inner_gain` times the factor by which the outer step lengthens a
 steady Delta. Weight decay and beta2 follow it."""
+WARM_UP = "warm_up"
+"""A policy may add this setting: the factor by which a warm-up has changed `inner_gain`."""
 UNAIDED = "unaided"
 """A policy may add this setting: the inner optimizers keep all of the script's values."""
 FRESH = "fresh"

@@ -37,9 +37,15 @@ class AutoController(PolicyController):
         sizes = [sum(gather(fragment.numel)) for fragment in shared.layout.fragments]
         exact = sum(gather(sum(numbers.count for numbers in exchange.exact)))
         policy = replace(policy, numel=sum(sizes), largest=max(sizes) / sum(sizes), exact=exact)
+        policy = replace(policy, samples=partial(_samples_of_pass, shared))
         # The state of a job that has begun replaces both when the island joins.
         shared.plan(ProgressState(plans=(RoundPlan(round=0, changed=policy.first),), rules=rules))
         shared.assign(replace(shared.ledger, steps=(policy.first["sync_every"],) * 2))
         device = shared.layout.fragments[0].device
         super().__init__(shared, tally, policy=policy, device=device, has_quorum=policy.has_quorum)
         self.policy, self.total_steps = policy, int(steps or 0)
+
+
+def _samples_of_pass(shared: RoundState) -> int:
+    data = shared.ledger.plan or shared.ledger.roster
+    return 0 if data is None else data.samples

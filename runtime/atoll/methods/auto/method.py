@@ -138,7 +138,7 @@ class Auto(Method):
             given=given,
             budget=budget,
             normalizes=kind_of(inner).normalizes,
-            warms_up=not kind_of(inner).is_sparse,
+            warms_up=not all(kind_of(one).is_sparse for one in optimizers),
             is_known=not unknown,
             has_quorum=quorum is not None,
             assumed_steps=exchange_steps,

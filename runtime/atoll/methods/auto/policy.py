@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Any
@@ -12,8 +12,9 @@ from atoll.compat import former_auto
 from atoll.control.monitoring.phrases import link_rate
 from atoll.control.progress.clock import progress_of
 from atoll.control.progress.report import RoundReport, Timing
-from atoll.control.progress.settings import FRESH, SLOW, UNAIDED, Settings
+from atoll.control.progress.settings import FRESH, SLOW, UNAIDED, WARM_UP, Settings
 from atoll.control.progress.state import ProgressState
+from atoll.control.progress.work import Work
 from atoll.methods.auto import forecast, recipe
 from atoll.methods.traffic import all_reduce_bytes, codec_bits
 from atoll.model.flat.encoded import CODECS
@@ -49,7 +50,9 @@ class AutoPolicy:
     budget: float | None = None
     normalizes: bool = True
     warms_up: bool = True
-    """False for sparse gradients: islands step in other rows, which an average only shortens."""
+    """False if all gradients are sparse (see `inner_rules.applied`)."""
+    samples: Callable[[], int] = int
+    """Returns the samples of a pass over the job's data, or 0 if they are unknown."""
     is_known: bool = True
     has_quorum: bool = False
     assumed_steps: float | None = None
@@ -86,6 +89,8 @@ class AutoPolicy:
                 round_,
             ]
         memory.setdefault("warms_up", self.warms_up and "sent" not in memory)
+        # A job of release 0.5 has not counted them.
+        memory.setdefault("shortened", progress_state.done.steps * ("sent" in memory))
         agreement = median_low(memory["agreement"] or [1.0])
         measured = agreement, islands, progress_state.steps_of(round_ - 3, 1)
         memory["gain"] = recipe.steady_gain(*measured, memory.get("gain"))
@@ -95,9 +100,12 @@ class AutoPolicy:
         given = {**self.given, **progress_state.pinned}
         step = progress_state.done.steps + progress_state.steps_of(round_ - 1, 1)
         total = progress_of(progress_state.done, progress_state.goal).total_steps
+        one_pass = progress_of(progress_state.done, Work(samples=self.samples())).total_steps
         now = recipe.Situation(
             islands=islands,
             step=step,
+            pass_steps=one_pass or math.inf,
+            shortened=memory["shortened"],
             total_steps=total and max(total, step + 1),
             exchange_steps=0.0,
             largest=self.largest,
@@ -123,6 +131,8 @@ class AutoPolicy:
         is_timed = not self.has_quorum and self.assumed_steps is None
         if is_timed and (slow := _slow_steps(memory["steps"], chosen["sync_every"])):
             chosen[SLOW] = slow
+        behind = (1 - chosen.get(WARM_UP, 1.0)) * chosen["sync_every"]
+        memory["shortened"] = round(max(0.0, memory["shortened"] + behind), 3)
         memory["sent"] += self._bytes(codec, islands)
         return self.replayed.get(round_, chosen), memory
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from atoll.control.progress.settings import FRESH, LEAD, STEADY_GAIN, UNAIDED, Settings
+from atoll.control.progress.settings import FRESH, LEAD, STEADY_GAIN, UNAIDED, WARM_UP, Settings
 from atoll.training.rounds.schedule import ops_at_once
 
 COARSE, FINE = "two_bit", "int8"
@@ -47,6 +47,8 @@ _SHARING = 1.6
 time and then takes two thirds."""
 _WARM_UP_STEPS, _FIRST_PART = 200, 0.2
 """The inner gain rises from this part, over so many steps if a round has four. See `warm_up`."""
+_RISING_OF_PASS = 1 / 4
+"""It rises for at most this part of a pass, so that a later pass begins with a step of a tenth."""
 _GROWTH = 4
 """The first timings include warm-ups, so a round is at most this many times all before it."""
 _FEWEST_ROUNDS = 20
@@ -81,6 +83,8 @@ class Situation:
     Attributes:
         step: The job's steps before the round.
         total_steps: The run's length, above `step`, or None if it is unknown.
+        pass_steps: The length of one pass over the data, if that is known.
+        shortened: How far the warm-up has fallen behind, in steps of the full length.
         exchange_steps: The duration of an exchange, in inner steps.
         largest: The largest fragment's part of the model.
         replay_steps: The time in which a mean reaches a joiner that is catching up, in steps.
@@ -97,6 +101,8 @@ class Situation:
     step: int
     total_steps: float | None
     exchange_steps: float
+    pass_steps: float = math.inf
+    shortened: float = math.inf
     largest: float = 1.0
     copy_steps: float = 0.0
     replay_steps: float = 0.0
@@ -140,7 +146,9 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
     inner = {"inner_gain": 1.0, UNAIDED: True}
     if fixed_gain != 1:
         inner = _inner_gains(lost if now.normalizes else 1.0, rate, momentum, given)
-        inner["inner_gain"] = round(inner["inner_gain"] * warm_up(now, usual), 3)
+        factor = 1.0 if fixed_gain else warm_up(now, usual)
+        inner["inner_gain"] = round(inner["inner_gain"] * factor, 3)
+        inner |= {WARM_UP: round(factor, 3)} if factor != 1 else {}
         counted = now.step + steps if now.warms_up else steps
         inner |= {FRESH: FRESH_PART} if now.islands > 1 and counted >= _DAMPED_STEPS else {}
     return {
@@ -171,16 +179,22 @@ def warm_up(now: Situation, steps: int) -> float:
 
     Early in a run, islands that take full steps learn different things within a round, and their
     average is worse than each. So the gain rises, for a time that grows with the root of a round's
-    steps, as the islands' drift does: 600 steps for rounds of 12. Its mean over the run is 1,
-    because a script with a cautious learning rate needs the whole length of its steps. A run of
-    unknown length may end before it has made up for them, so it gets no warm-up.
+    steps, as the islands' drift does: 600 steps for rounds of 12.
+
+    Later steps make up for what it has really shortened, because a script with a cautious learning
+    rate needs the whole length of its steps. That is over by the end of the first pass: a loop may
+    not say whether more follow, and must get the same factors as one that does. A run of unknown
+    length may end before it has made up for anything, so it gets no warm-up.
     """
+    length = min(now.total_steps or 0, now.pass_steps)
     rising = _WARM_UP_STEPS * math.sqrt(max(0, steps + 1 - _DAMPED_STEPS))
-    rising = min(rising, now.total_steps or 0)
-    if rising <= 0 or now.islands == 1 or not (now.warms_up and now.normalizes):
+    rising = min(rising, length, _RISING_OF_PASS * now.pass_steps)
+    if rising <= 0 or now.step >= length or now.islands == 1:
         return 1.0
     missing = (1 - _FIRST_PART) * max(0.0, 1 - (now.step + steps / 2) / rising)
-    return (1 - missing) / (1 - (1 - _FIRST_PART) / 2 * rising / now.length)
+    even = (1 - missing) / (1 - (1 - _FIRST_PART) / 2 * rising / length)
+    owed = 1 + now.shortened / max(steps, length - now.step)
+    return min(even, owed) if now.warms_up and now.normalizes else 1.0
 
 
 def for_last_exchange(now: Situation, chosen: Settings, given: Settings) -> dict[str, float]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from atoll.control.progress.settings import FRESH, STEADY_GAIN, UNAIDED, Settings
+from atoll.control.progress.settings import FRESH, STEADY_GAIN, UNAIDED, WARM_UP, Settings
 
 if TYPE_CHECKING:
     from atoll.model.optimizer_kinds import Kind
@@ -74,6 +74,8 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
         # The gain is 1, unless the script has asked for it or an earlier release has stored it.
         return Applied(lr_factor=factor * gain, values={})
     steady = plan.get(STEADY_GAIN, gain)
+    if kind.is_sparse:  # Islands step in other rows, which an average only shortens.
+        gain /= plan.get(WARM_UP, 1.0)
     if not (step.is_main or kind.normalizes):  # Averaging does not shorten SGD's steps.
         gain, steady = gain / steady, 1.0
     factor, fresh = factor * gain, 0.0

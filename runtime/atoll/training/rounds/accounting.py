@@ -52,6 +52,7 @@ class Accounting:
         self.targets = TargetWeight(tally, inner, shared.island)
         self._ops_s: deque[float] = deque(maxlen=shared.fragments)  # how long the last ones took
         self._answer: Answer | None = None
+        self._latest_weight = 1.0
 
     def say_about_data(self, answer: Answer) -> None:
         """Sets what this island says about its private data when a round closes."""
@@ -79,6 +80,7 @@ class Accounting:
         buffers, staged.whole_buffers = shared.attached.buffers_to_send(
             turn, counts=staged.weight > 0, asks=may_end
         )
+        staged.latest_weight = self._latest_weight = staged.weight or self._latest_weight
         staged.says = op_metadata.Metadata(
             stream=stream,
             answer=roll_call.encoded(self._answer) if shared.ledger.roster else None,

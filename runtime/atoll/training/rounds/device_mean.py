@@ -18,7 +18,7 @@ Thread: whichever runs the exchange; one at a time.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from atoll.model.flat import encoded, lossless
 from atoll.model.flat.exact import BLOCK
@@ -40,6 +40,14 @@ if TYPE_CHECKING:
 
 _SMALL = 1 << 16
 """On the host, a pass over fewer elements takes less time than its call."""
+
+
+class Summed(NamedTuple):
+    """The elements that a member sums in an op, and its share of the op's weight."""
+
+    begin: int = 0
+    end: int = 0
+    share: float = 1.0
 
 
 class AcceleratorMean:
@@ -76,6 +84,8 @@ class AcceleratorMean:
         """Whether a lone member's result is rounded to the codec, too."""
         self.is_own = False
         """Whether the last result is not in `received`, like a lone member's unrounded vector."""
+        self.summed = Summed()
+        """What this member is summing, or has summed for the last result."""
         self._on_host: list[torch.Tensor] = []
         self._fronts: list[torch.Tensor] = []  # the same, with room for exact numbers in front
         self._uploads: dict[int, Callable[[], None]] = {}  # by their chunk's first element
@@ -131,6 +141,7 @@ class AcceleratorMean:
 
         while self._uploads:  # of a result that was not read
             self._uploads.popitem()[1]()
+        self.summed = Summed()
         if self._on_host:
             return
         size, pin = self._wire(slice(0, self._numel)).stop, device.type == "cuda"
@@ -191,12 +202,11 @@ class AcceleratorMean:
         self._pieces = []
         outcome = handle.sum_with(lambda piece: self._sum(piece, own))
         self._pieces = [one for one in self._pieces if one.weights == tuple(outcome.weights)]
-        summed = [at for piece in self._pieces for at in (piece.begin, piece.end)]
+        bounds = [at for piece in self._pieces for at in (piece.begin, piece.end)] or [0]
+        self.summed = Summed(min(bounds), max(bounds), weight / (outcome.total_weight or 1))
         self.is_own = outcome.members == 1 and not self.rounds_alone
         # This member's sums are still on the accelerator. After a new view some may be void.
-        begin, end = (
-            (min(summed), max(summed)) if summed and outcome.epoch == self._epoch else (0, 0)
-        )
+        begin, end, _ = self.summed if outcome.epoch == self._epoch else Summed()
         self._epoch = outcome.epoch
         for chunk in chunks(numel):
             if not (self.is_own or begin <= chunk.start <= chunk.stop <= end):
@@ -282,6 +292,7 @@ class AcceleratorMean:
             if piece.begin == piece.end:
                 return
         self._pieces.append(piece)
+        self.summed = Summed(piece.begin, piece.end, self._weight / (piece.total_weight or 1))
         if self.rounds_alone or not piece.is_sole_member:
             whole = self.received[self._wire(slice(piece.begin, piece.end))]
             room = whole if piece.is_sole_member else piece.room

@@ -192,6 +192,13 @@ class Exchange(Adjustable, ABC, Generic[Result]):
         """Returns the tensors that checkpoints save and restore in place for this island alone."""
         return {}
 
+    def own_values(self) -> dict[str, Any]:
+        """Returns JSON values that checkpoints save with `own_tensors`."""
+        return {}
+
+    def take_own_values(self, values: Mapping[str, Any], *, is_same_layout: bool) -> None:
+        """Loads `own_values`, which an older checkpoint lacks."""
+
     def values(self) -> dict[str, Any]:
         """Returns the JSON values that the exchange adds to the shared state."""
         return {}

@@ -79,6 +79,8 @@ class Staged:
     """What the island tells all members with the op. `memo` has its bytes."""
     whole_buffers: bytes = b""
     """All of the model's buffers, if they have changed and `says` can hold only some."""
+    latest_weight: float = 1.0
+    """Their weight: that of the island's last round with work, since a run may end without any."""
     report: RoundReport | None = None
     """The island's report on the round that the op closes, even if it is left out."""
     changed: Settings = field(default_factory=dict)

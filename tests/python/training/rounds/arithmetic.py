@@ -95,7 +95,14 @@ class Arithmetic:
             if not isinstance(exchange, AllReduce) or staged.weight <= 0:
                 return combine(staged)
             delta, before = vectors.pop(staged.index), residual(staged.fragment)
+            owed = exchange.residuals[staged.fragment].summed if exchange.residuals else None
             exchanged = combine(staged)
+            if owed and owed is not (now := exchange.residuals[staged.fragment].summed):
+                shares = torch.ones_like(before)  # as far as the island knows them in time
+                shares[now.begin : now.end] = staged.weight / sum(exchanged.weights)
+                before[owed.begin : owed.end] *= (owed.share / shares[owed.begin : owed.end]).clamp(
+                    max=1
+                )
             if shared.name == "Auto":  # A Delta that cancels the residual exactly counts as none.
                 delta = delta.masked_fill(delta + before == 0, 0)
             sent = delta + before - (left := residual(staged.fragment))

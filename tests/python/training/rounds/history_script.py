@@ -87,6 +87,9 @@ def train(job, island: str, settings: dict, number: int) -> None:
         outer = getattr(atoll, history.method)(session, model, inner, keep=keep, **options)
         job.watch(outer, Model(history.width))
         habit.after_method(model)
+        if weight := dict(zip("abcd", history.weights, strict=False)).get(island):
+            outer.rounds.tally.give_weight(weight)
+            is_private = is_private and atoll.Private(weight=weight)
         compute, wait = partial(_compute, job, island, outer), partial(job.wait, island, outer)
         step = partial(_step, job, island, outer)
         for batch in session.batches(data, batch_size=2, collate=sum, private=is_private, **limits):

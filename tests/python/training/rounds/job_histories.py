@@ -88,6 +88,8 @@ class History:
     founders: int = 2
     rounds: int = 8
     speeds: tuple[float, ...] = (1.0,)
+    weights: tuple[float, ...] = ()
+    """The first islands' fixed weights in the average. Otherwise they go by their work."""
     keeps_schedule: bool = True
     delay_s: float = 0.002
     lag_s: float = 0.0
@@ -154,6 +156,8 @@ def drawn(seed: int) -> History:
     if rng.random() < 0.25:
         last = Fault(kind=rng.choice(["reset", "last_join"]), round=5, lasts_s=4.0)
         history = replace(history, faults=(*faults, replace(last, delay_s=rng.uniform(0, 0.4))))
+    if rng.random() < 0.5:
+        history = replace(history, weights=tuple(rng.sample([1.0, 1.0, 10.0, 100.0], 4)))
     if seed >= WITH_MISHAPS:
         kind = [*MISHAPS][(seed - WITH_MISHAPS) // len(METHODS) % len(MISHAPS)]
         first = Fault(kind=kind, round=3, delay_s=rng.uniform(0, 0.2))

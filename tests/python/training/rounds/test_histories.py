@@ -20,6 +20,7 @@ from atoll.control.membership.records import Peer
 from atoll.data import journal, ledger
 from atoll.errors import CheckpointError
 from atoll.methods.all_reduce import AllReduce
+from atoll.methods.error_feedback import Residual
 from atoll.methods.outer import Eager, Nesterov
 from atoll.model.buffers import SharedBuffers
 from atoll.model.undone import UndoCheck
@@ -48,18 +49,23 @@ def test_a_history_keeps_the_invariants(seed):
     run(drawn(seed))
 
 
-UNEVEN_WEIGHTS = 1308
-"""A known fault. An island keeps the rounding of its piece of the mean in its residual, divided by
-its share of the weight. If that share then grows sixfold, the next update returns too much."""
-
-
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(WITH_MISHAPS, WITH_MISHAPS + len(MISHAPS) * len(METHODS)))
-def test_a_history_with_a_mishap_keeps_the_invariants(seed, request):
-    if seed == UNEVEN_WEIGHTS:
-        known = pytest.mark.xfail(raises=AssertionError, reason="see UNEVEN_WEIGHTS", strict=True)
-        request.applymarker(known)
+def test_a_history_with_a_mishap_keeps_the_invariants(seed):
     run(drawn(seed))
+
+
+def test_a_checkpoint_knows_the_share_by_which_a_residual_was_divided(monkeypatch):
+    taken, take = [], AllReduce.take_own_values
+
+    def take_and_note(exchange, values, **options):
+        take(exchange, values, **options)
+        taken.extend(one.summed for one in exchange.residuals)
+
+    monkeypatch.setattr(AllReduce, "take_own_values", take_and_note)
+    run(replace(HEAVY, faults=(Fault(kind="reboot", round=4, delay_s=0.2),)))
+    assert {one.share for one in taken} == {1 / 102, 100 / 102}
+    assert all(0 < one.end - one.begin < 150 * 150 for one in taken)
 
 
 def test_a_round_that_is_stored_without_large_objects_takes_earlier_ones(caplog):
@@ -106,6 +112,10 @@ def keeps_the_last_mean(patch):
 
 def keeps_the_residual(patch):
     patch.setattr(AllReduce, "drop_work", AllReduce.finish)
+
+
+def returns_a_rounding_with_a_larger_share(patch):
+    patch.setattr(Residual, "note_summed", lambda *_: None)
 
 
 def loads_no_kept_objects(patch):
@@ -224,7 +234,18 @@ LATE_JOINER = History(
     seed=115,
 )
 LONE = replace(SHORT, founders=1, rounds=14)
+HEAVY = History(
+    method="Auto",
+    options={"codec": "two_bit", "delay_steps": 0},
+    founders=3,
+    weights=(100.0, 1.0, 1.0),
+    width=150,
+)
 FAULTS = {
+    returns_a_rounding_with_a_larger_share: (
+        "work arrives",
+        [replace(HEAVY, faults=(Fault(kind="kill", round=3, delay_s=0.2),))],
+    ),
     keeps_the_last_mean: ("as a joiner", [replace(OUTAGE, options={"overlap": "eager"})]),
     keeps_the_residual: (
         "as a joiner",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from atoll import _core
     from atoll.model.flat.model_values import ModelValues
-    from atoll.training.rounds.device_mean import AcceleratorMean
+    from atoll.training.rounds.device_mean import AcceleratorMean, Summed
     from atoll.training.rounds.state.state_buffer import StateBuffer, Vectors
 
 _BEFORE = "momentum before"
@@ -43,6 +43,8 @@ class Feedback(Protocol):
     keeps_unchanged: bool
 
     def move_to(self, device: torch.device) -> None: ...
+    def note_summed(self, summed: Summed) -> None: ...
+    def factors(self, span: slice, now: Summed) -> list[tuple[slice, float]]: ...
     def feed(self, delta: torch.Tensor, e: torch.Tensor, weight: float) -> None: ...
     def left(
         self,
@@ -210,6 +212,8 @@ class ChunkedOp:
                 spent[chunk].copy_(state["theta"])
             del mean, state
         is_finite, digests = sweep.end()
+        if self._feedback is not None:
+            self._feedback.note_summed(self._mean.summed)
         if samples:
             self.products = norms.products(torch.cat(self._samples), torch.cat(samples))
         if self._is_resident:
@@ -260,7 +264,11 @@ class ChunkedOp:
 
     def _residual(self, span: slice, *, copy: bool = False) -> torch.Tensor:
         assert self._feedback is not None  # only an op with error feedback asks
-        return self._feedback.e[span].to(self._device, non_blocking=True, copy=copy)
+        factors = self._feedback.factors(span, self._mean.summed)
+        e = self._feedback.e[span].to(self._device, non_blocking=True, copy=copy or bool(factors))
+        for part, factor in factors:
+            e[part].mul_(factor)
+        return e
 
     def _copy_residual(self, span: slice) -> torch.Tensor:
         """The next message reuses the copy, to spare the bus."""

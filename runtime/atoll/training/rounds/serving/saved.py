@@ -6,6 +6,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -209,7 +210,7 @@ class SavedRounds(SavedState):
                 island=self._session.island,
                 has_method=with_work or len(self._layout.fragments) == 1,
             )
-        return self.open_round.marked(own)
+        return self.open_round.marked(replace(own, values=own.values | self._exchange.own_values()))
 
     def snapshot(self, kept: KeptSnapshot | None = None) -> Snapshot:
         """Returns the shared tensors by parameter name, the round, the data position and this
@@ -327,7 +328,8 @@ class SavedRounds(SavedState):
                 vectors[name] = partial(
                     relayout.flat_vector, shared=shared, layout=self._layout, fragment=fragment
                 )
-        self._own.relayout(parts, self._nearest(parts), vectors)
+        self._own.relayout(parts, first := self._nearest(parts), vectors)
+        self._exchange.take_own_values(parts[first].manifest.values, is_same_layout=False)
 
     def restored(self, values: dict[str, Any]) -> None:
         """Adopts the filled targets as the current state. The caller calls `seed` next."""
@@ -376,9 +378,11 @@ class SavedRounds(SavedState):
             whole = self._own.snapshot(
                 round_=round_, op_number=op_number, island=self._session.island, before=before
             )
+        whole = replace(whole, values=whole.values | self._exchange.own_values())
         return self.open_round.marked(whole, lacks_work=before is not None)
 
     def restoring_own(self, values: dict[str, Any]) -> Targets:
+        self._exchange.take_own_values(values, is_same_layout=True)
         return {**self._own.restoring(values), **self.open_round.targets(values)}
 
     def restored_own(self) -> None:
