@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from statistics import fmean
 from typing import Any
 
 from factor import Factor, Run, token_factor
-from studies import ARMS, Arm, Scale, Trial
+from studies import AIDS, ARMS, Arm, Scale, Trial
 
 SHORTEST_STEPS = 75
 """All runs have this many steps times a power of two."""
@@ -51,9 +51,10 @@ class Task:
         other = replace(self, name=f"{self.name}, batch {batch}", scale=scale, lr=lr)
         return self if batch == self.scale.batch else other
 
-    def alone(self, steps: int, lr: float, seed: int) -> Trial:
-        scale = replace(self.scale, steps=steps)
-        return Trial(scale=scale, label=self.site, arm=ARMS[self.site], lr=lr, seed=seed)
+    def alone(self, steps: int, lr: float, seed: int, aids: str = "") -> Trial:
+        scale, arm = replace(self.scale, steps=steps), ARMS[self.site]
+        arm = replace(arm, inner=arm.inner + aids)
+        return Trial(scale=scale, label=self.site + aids, arm=arm, lr=lr, seed=seed)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,8 @@ class Cell:
         kills: An island is killed after every tenth of the run, and the loss is taken often.
         is_fitted: The law is fitted on this cell. The others test it.
         batches: Other batches that one site tries too, for the time to the islands' loss.
+        rival: A task with another optimizer, whose site the cell is also compared with. The law
+            does not cover such a cell.
     """
 
     task: Task
@@ -76,6 +79,7 @@ class Cell:
     kills: bool = False
     is_fitted: bool = False
     batches: tuple[int, ...] = ()
+    rival: Task | None = None
 
     @property
     def name(self) -> str:
@@ -118,6 +122,8 @@ _BASE = Task(name="base", scale=_of_width(64), lr=16e-3)
 _WIDE = Task(name="wide", scale=_of_width(128), lr=8e-3)
 _BATCH = Task(name="batch", scale=replace(_BASE.scale, batch=64, steps=4800), lr=16e-3)
 _MUON = replace(_BASE, name="muon", site="data-parallel-muon", inner="muon")
+_SOAP = replace(_BASE, name="soap", site="data-parallel-soap", inner="soap")
+_SPLUS = replace(_BASE, name="splus", site="data-parallel-splus", inner="splus", lr=0.5)
 _KINDS = Task(
     name="kinds", scale=replace(_BASE.scale, steps=2400, has_kinds=True, text_mb=8), lr=16e-3
 )
@@ -155,6 +161,10 @@ CELLS = (
 )
 """Longer runs and faster links, and then one cell for each thing that may change the factor. Each
 cell was given its half before it had run."""
+OPTIMIZERS = tuple(
+    Cell(task=task, steps=2400, link=10, islands=8, rival=_BASE) for task in (_SOAP, _SPLUS)
+)
+"""Eight islands with optimizers that precondition their steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,6 +174,7 @@ class Measurement:
     Attributes:
         site_loss: That of one site after as many tokens.
         waiting: For what part of its steps' time the loop would wait for the link.
+        is_aided: Whether the site has tried the `AIDS`.
     """
 
     lr: float
@@ -172,21 +183,24 @@ class Measurement:
     site_loss: float
     waiting: float
     factor: Factor
+    is_aided: bool
 
 
 class Results:
     """Finished jobs. `missing` collects the jobs that were asked for and have no result."""
 
-    def __init__(self, results: Iterable[Mapping[str, Any]]) -> None:
+    def __init__(self, results: Iterable[Mapping[str, Any]], *, is_aided: bool = True) -> None:
+        """Unless it `is_aided`, the site tries none of the `AIDS`."""
+        self._aids = AIDS if is_aided else ()
         self._by_trial = {_key(one["trial"]): one for one in results}
         self.missing: list[Trial] = []
 
-    def measure(self, cell: Cell, seed: int, batch: int | None = None) -> Measurement | None:
+    def measure(self, cell: Cell, seed: int, task: Task | None = None) -> Measurement | None:
         """Returns the cell's result with that seed, or None if a job is missing. The site has the
-        islands' whole batch, unless it is given another."""
+        islands' task, unless it is given another."""
         if (lr := self.best_lr(cell.task, cell.steps)) is None:
             return None
-        task = cell.task.with_batch(batch) if batch else cell.task
+        task = task or cell.task
         steps = cell.steps * cell.task.scale.batch // task.scale.batch
         alone, result = self.site(task, steps, seed), self.find(cell.trial(lr, seed))
         if alone is None or result is None:
@@ -201,6 +215,7 @@ class Results:
             site_loss=alone.loss,
             waiting=result["waited"] / cell.steps,
             factor=token_factor(islands, site),
+            is_aided=bool(self._aids),
         )
 
     def best_lr(self, task: Task, steps: int) -> float | None:
@@ -221,16 +236,30 @@ class Results:
         return lr
 
     def site(self, task: Task, steps: int, seed: int) -> Run | None:
-        """Returns one site's whole run of that length, at its best learning rate."""
-        lr = self.best_lr(task, steps)
-        result = None if lr is None else self.find(task.alone(steps, lr, seed))
+        """Returns one site's whole run of that length, with its best settings."""
+        if (best := self.best_settings(task, steps)) is None:
+            return None
+        result = self.find(task.alone(steps, best[0], seed, best[1]))
         return None if result is None else _end_of(result)
 
-    def _mean_loss(self, task: Task, steps: int, lr: float) -> float | None:
+    def best_settings(self, task: Task, steps: int) -> tuple[float, str] | None:
+        """Returns the site's learning rate and the aids that help it. Each aid is tried on top of
+        those before it. A warm-up may allow a higher learning rate, so the double comes last."""
+        if (lr := self.best_lr(task, steps)) is None:
+            return None
+        best = lr, ""
+        for more, factor in (*((aid, 1) for aid in self._aids), ("", 2)):
+            tried = lr * factor, best[1] + more
+            loss, other = (self._mean_loss(task, steps, *one) for one in (best, tried))
+            if loss is None or other is None:
+                return None
+            best = tried if other < loss else best
+        return best
+
+    def _mean_loss(self, task: Task, steps: int, lr: float, aids: str = "") -> float | None:
         seeds = range(3 if steps <= _NOISY_STEPS else 1)
-        losses = [
-            _end_of(one).loss for at in seeds if (one := self.find(task.alone(steps, lr, at)))
-        ]
+        trials = [task.alone(steps, lr, seed, aids) for seed in seeds]
+        losses = [_end_of(one).loss for trial in trials if (one := self.find(trial))]
         return fmean(losses) if len(losses) == len(seeds) else None
 
     def _around(self, loss: float, task: Task, seed: int, runs: dict[int, Run]) -> list[Run] | None:
@@ -262,15 +291,38 @@ class Results:
         return result
 
 
+class Strongest:
+    """Measures a cell against the aided site once all its jobs have run, and else the plain one."""
+
+    def __init__(self, results: Iterable[Mapping[str, Any]]) -> None:
+        results = [*results]
+        self._sites = Results(results), Results(results, is_aided=False)
+
+    def seeds_of(self, cell: Cell, tasks: Sequence[Task] = ()) -> list[list[Measurement]]:
+        """Returns the finished seeds against the site of each task, or of the cell's own."""
+        aided, plain = (
+            [
+                [one for seed in cell.seeds if (one := known.measure(cell, seed, task))]
+                for task in tasks or [cell.task]
+            ]
+            for known in self._sites
+        )
+        return aided if all(len(a) >= len(b) for a, b in zip(aided, plain, strict=True)) else plain
+
+
 def missing(cells: Iterable[Cell], results: Iterable[Mapping[str, Any]]) -> list[Trial]:
     """Returns the jobs that can run next, in the order of the cells."""
-    known = Results(results)
-    wanted: list[tuple[Cell, int | None]] = [(one, None) for one in cells]
-    wanted += [(one, batch) for one, _ in wanted for batch in one.batches]
-    for cell, batch in wanted:
-        for seed in cell.seeds:
-            known.measure(cell, seed, batch)
-    return known.missing
+    results, cells = [*results], [*cells]
+    wanted: list[tuple[Cell, Task | None]] = [(one, None) for one in cells]
+    wanted += [(one, one.rival) for one in cells if one.rival]
+    wanted += [(one, one.task.with_batch(batch)) for one in cells for batch in one.batches]
+    found: list[Trial] = []
+    for known in (Results(results, is_aided=False), Results(results)):
+        for cell, task in wanted:
+            for seed in cell.seeds:
+                known.measure(cell, seed, task)
+        found += [one for one in known.missing if one not in found]
+    return found
 
 
 def _key(trial: Mapping[str, Any]) -> str:

@@ -7,22 +7,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, geometric_mean
 from typing import Any
 
-from cells import SHORTEST_STEPS, Cell, Measurement, Results, Task
+from cells import SHORTEST_STEPS, Cell, Measurement, Results, Strongest, Task
 from factor import Factor, Law, Point, fit
 from markdown_table import markdown_table
 
 
 def tables(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns the tables of all that has been measured, and says how much has not."""
-    known = Results(results)
-    measured = [
-        (cell, seeds)
-        for cell in cells
-        if (seeds := [one for seed in cell.seeds if (one := known.measure(cell, seed))])
-    ]
+    known = Strongest(results)
+    measured = [(cell, seeds) for cell in cells if (seeds := known.seeds_of(cell)[0])]
     measured.sort(key=lambda pair: pair[1][0].rounds)
     complete = sum(len(seeds) == len(cell.seeds) for cell, seeds in measured)
-    titles = "cell | half | rounds | seeds | loss | above one site | token factor | range of seeds"
+    titles = "cell | half | rounds | seeds | site | loss | above one site | token factor"
+    titles += " | range of seeds"
     parts = [
         *[f"{complete} of {len(cells)} cells have all their seeds.\n"] * (complete < len(cells)),
         markdown_table(titles, [_cell_row(*pair) for pair in measured]),
@@ -31,43 +28,52 @@ def tables(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     return "\n".join(parts)
 
 
+def rival_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
+    """Returns the factors of cells against a site with their optimizer, and with their rival's."""
+    known, rows = Strongest(results), []
+    for cell in cells:
+        own, rival = known.seeds_of(cell, [cell.task, cell.rival or cell.task])
+        if own and len(own) == len(rival):
+            means = [_mean([one.factor for one in seeds]) for seeds in (own, rival)]
+            losses = [fmean(one.loss for one in own), fmean(one.site_loss for one in own)]
+            rows.append([cell.task.inner, str(len(own)), _site_of(own)])
+            rows[-1] += [f"{one:.3f}" for one in losses] + [*map(_shown, means)]
+    titles = "optimizer | seeds | site | loss | one site's loss | token factor | against AdamW"
+    return markdown_table(titles, rows)
+
+
 def site_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns the runs of one site that the factors rest on."""
     known = Results(results)
     tasks = [one for cell in cells for one in (cell.task, *map(cell.task.with_batch, cell.batches))]
     unique = {task.name: task for task in tasks}.values()
     rows = [row for task in unique for row in _site_rows(task, known)]
-    return markdown_table("task | steps of one site | best learning rate | seeds | loss", rows)
+    return markdown_table("task | steps of one site | best settings | seeds | loss", rows)
 
 
 def time_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns how much sooner the islands reach their loss than one of them with its best batch."""
-    known, rows = Results(results), []
+    known, rows = Strongest(results), []
     for cell in (one for one in cells if one.batches):
-        factors, waiting = {}, 0.0
-        for batch in (None, *cell.batches):
-            seeds = [one for seed in cell.seeds if (one := known.measure(cell, seed, batch))]
-            if len(seeds) == len(cell.seeds):
-                factors[batch or cell.task.scale.batch] = geometric_mean(
-                    one.factor.value for one in seeds
-                )
-                waiting = fmean(one.waiting for one in seeds)
-        if len(factors) > len(cell.batches):
-            best = max(factors, key=factors.__getitem__)
-            sooner = cell.islands / factors[best] / (1 + waiting)
-            shown = f"{factors[best]:.2f}", f"{100 * waiting:.1f} %", f"{sooner:.1f}"
-            rows.append([cell.name, str(best), *shown])
-    return markdown_table(
-        "cell | the site's best batch | token factor | waiting | times sooner", rows
-    )
+        batches = cell.task.scale.batch, *cell.batches
+        found = known.seeds_of(cell, [*map(cell.task.with_batch, batches)])
+        if all(len(seeds) == len(cell.seeds) for seeds in found):
+            factors = [geometric_mean(one.factor.value for one in seeds) for seeds in found]
+            factor, waiting = max(factors), fmean(one.waiting for one in found[0])
+            sooner = cell.islands / factor / (1 + waiting)
+            shown = f"{factor:.2f}", f"{100 * waiting:.1f} %", f"{sooner:.1f}"
+            best = str(batches[factors.index(factor)])
+            rows.append([cell.name, _site_of(found[0]), best, *shown])
+    titles = "cell | site | its best batch | token factor | waiting | times sooner"
+    return markdown_table(titles, rows)
 
 
 def _site_rows(task: Task, known: Results) -> Iterator[list[str]]:
     steps = SHORTEST_STEPS
     while steps <= task.scale.steps:
         if losses := [one.loss for seed in range(3) if (one := known.site(task, steps, seed))]:
-            lr = known.best_lr(task, steps)
-            yield [task.name, f"{steps:,}", f"{lr:g}", str(len(losses)), f"{fmean(losses):.3f}"]
+            best = "{:g}{}".format(*known.best_settings(task, steps) or ())
+            yield [task.name, f"{steps:,}", best, str(len(losses)), f"{fmean(losses):.3f}"]
         steps *= 2
 
 
@@ -80,9 +86,10 @@ def _cell_row(cell: Cell, seeds: Sequence[Measurement]) -> list[str]:
         "fit" if cell.is_fitted else "test",
         f"{fmean(one.rounds for one in seeds):,.0f}",
         f"{len(seeds)}" + f" of {len(cell.seeds)}" * (len(seeds) < len(cell.seeds)),
+        _site_of(seeds),
         f"{loss:.3f}",
         f"{100 * (loss / site_loss - 1):.1f} %",
-        _shown(mean) if mean else "unknown",
+        _shown(mean),
         f"{_shown(factors[0])} to {_shown(factors[-1])}" * (len(seeds) > 1),
     ]
 
@@ -94,8 +101,12 @@ def _mean(factors: Sequence[Factor]) -> Factor | None:
     return None if len(bounds) > 1 else Factor(value=value, bound=min(bounds, default=None))
 
 
-def _shown(factor: Factor) -> str:
-    return f"{factor.bound or ''} {factor.value:.2f}".strip()
+def _site_of(seeds: Sequence[Measurement]) -> str:
+    return "aided" if seeds[0].is_aided else "plain"
+
+
+def _shown(factor: Factor | None) -> str:
+    return f"{factor.bound or ''} {factor.value:.2f}".strip() if factor else "unknown"
 
 
 def _laws(measured: Sequence[tuple[Cell, Sequence[Measurement]]]) -> str:

@@ -22,16 +22,17 @@ CELL = replace(next(one for one in CELLS if one.name == "base-2400-link10"), kil
 def jobs(known: Results) -> tuple[Result, Result] | None:
     """Returns the islands' job and the site's, or None if `known` lacks a job."""
     batches = CELL.task.scale.batch, *CELL.batches
-    measured = {batch: one for batch in batches if (one := known.measure(CELL, 0, batch))}
+    tasks = map(CELL.task.with_batch, batches)
+    measured = {task.scale.batch: one for task in tasks if (one := known.measure(CELL, 0, task))}
     if len(measured) < len(batches):
         return None
     batch = max(measured, key=lambda one: measured[one].factor.value)
     task, best = CELL.task.with_batch(batch), measured[batch]
     steps = round(CELL.steps * CELL.task.scale.batch / batch / best.factor.value)
     shorter = SHORTEST_STEPS << (max(1, steps // SHORTEST_STEPS).bit_length() - 1)
-    if (lr := known.best_lr(task, shorter)) is None:
+    if (found := known.best_settings(task, shorter)) is None:
         return None
-    islands, alone = CELL.trial(best.lr, 0), task.alone(steps, lr, 0)
+    islands, alone = CELL.trial(best.lr, 0), task.alone(steps, found[0], 0, found[1])
     alone = replace(alone, scale=replace(alone.scale, evaluations=islands.scale.evaluations))
     ours, theirs = known.find(islands), known.find(alone)
     return (ours, theirs) if ours and theirs else None

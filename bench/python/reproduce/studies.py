@@ -15,7 +15,8 @@ class Arm:
         kills: Only the kills.
         third: One island runs at a third of the others' speed.
         longer: A factor on the run's steps and tokens.
-        inner: "adamw", "muon", or "damped": AdamW with the damping that `Auto` gives its islands.
+        inner: An optimizer of examples/pretrain.py, or "damped": AdamW with the damping that `Auto`
+            gives its islands. Some of `AIDS` may follow.
         apart: The part of each class, or each kind of text, that lies at one site.
     """
 
@@ -28,6 +29,10 @@ class Arm:
     third: bool = False
     longer: float = 1
     apart: float = 0
+
+
+AIDS = (" +warm-up", " +beta2")
+"""What `Auto` does for four islands in rounds of 12 steps, and may help one site as well."""
 
 
 def _paper(method: str, **options: Any) -> Arm:
@@ -88,6 +93,7 @@ LATE = {
 """Four fragments give the longest delay, which tries the outer momentum hardest."""
 PAPERS = (*ARMS,)
 ARMS |= ON_LINES | LATE | {"data-parallel-damped": replace(_DATA_PARALLEL, inner="damped")}
+ARMS |= {f"data-parallel-{one}": replace(_DATA_PARALLEL, inner=one) for one in ("soap", "splus")}
 HEADLINE = ("data-parallel", "auto-2", "auto")
 
 

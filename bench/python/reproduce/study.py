@@ -45,6 +45,7 @@ from backlog import work_off
 from coordinating import coordinating
 from studies import ARMS, STUDIES, Scale, Trial, trials_of
 
+CELLS = (*cells.OPTIMIZERS, *cells.CELLS)
 PATIENCE_S = 3600
 PATIENT = {
     f"ATOLL_{one}_S": str(PATIENCE_S) for one in ("SILENCE", "BUSY", "FORM_TIMEOUT", "OP_TIMEOUT")
@@ -125,7 +126,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--arms", nargs="*", choices=ARMS)
     parser.add_argument("--rates", type=float, nargs="+")
     parser.add_argument("--seeds", type=int, nargs="+")
-    names = [*(one.name for one in cells.CELLS), picture.NAME]
+    names = [*(one.name for one in CELLS), picture.NAME]
     parser.add_argument("--cells", nargs="*", choices=names, metavar="CELL", help="of factor")
     parser.add_argument("--minutes", type=float, help="end then, and drop the running jobs")
     parser.add_argument("--jobs", type=int, default=1, help="jobs at a time")
@@ -157,7 +158,7 @@ def page_of(out: Path) -> Path:
 
 def measure_factor(arguments: argparse.Namespace) -> bool:
     """Runs what the chosen cells lack, and reports all cells. Returns whether nothing is left."""
-    chosen = [one for one in cells.CELLS if arguments.cells is None or one.name in arguments.cells]
+    chosen = [one for one in CELLS if arguments.cells is None or one.name in arguments.cells]
     alone, together = (arguments.out / f"factor-{side}.jsonl" for side in ("site", "islands"))
     os.environ.update(PATIENT)
     preload(pretrained=False)
@@ -188,9 +189,14 @@ def measure_factor(arguments: argparse.Namespace) -> bool:
     how = {"jobs": arguments.jobs, "attempts": ATTEMPTS, "limit_s": arguments.limit_s}
     is_complete = asyncio.run(work_off(missing, run, **how))
     picture.draw(stored(), arguments.out / "sooner.svg")
-    print(factor_tables.site_table(cells.CELLS, stored()))
-    for name, make in (("factor", factor_tables.tables), ("sooner", factor_tables.time_table)):
-        print(table := make(cells.CELLS, stored()))
+    print(factor_tables.site_table(CELLS, stored()))
+    eight = [one for one in CELLS if (one.islands, one.steps) == (8, 2400)]
+    for name, table in (
+        ("factor", factor_tables.tables(cells.CELLS, stored())),
+        ("sooner", factor_tables.time_table(cells.CELLS, stored())),
+        ("optimizers", factor_tables.rival_table(eight, stored())),
+    ):
+        print(table)
         summary.put_into(page_of(arguments.out), name, table)
     return is_complete
 

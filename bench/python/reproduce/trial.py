@@ -16,11 +16,11 @@ from pathlib import Path
 import pretrain
 import sections
 import torch
-from studies import Scale, Trial
+from studies import AIDS, Scale, Trial
 from tokens import HELD_OUT, sample_evenly
 
 import atoll
-from atoll.control.progress.settings import FRESH, Settings
+from atoll.control.progress.settings import FRESH, STEADY_GAIN, Settings
 from atoll.methods.auto import forecast, recipe
 from atoll.model.optimizer_kinds import kind_of
 from atoll.training.job.inner_rules import Step, applied, momentum_correction
@@ -54,9 +54,13 @@ def make_model(scale: Scale, device: torch.device) -> torch.nn.Module:
 
 
 def make_optimizer(model: torch.nn.Module, name: str, lr: float) -> torch.optim.Optimizer:
+    name, has_beta2 = name.partition(" ")[0], AIDS[1] in name
     inner = pretrain.make_optimizer(model, name, lr)
     group = inner.param_groups[0]
-    if name != "muon":  # With few tokens in a step, AdamW takes much of its time.
+    for one in inner.param_groups if has_beta2 else ():
+        plan = {"inner_gain": 1, STEADY_GAIN: recipe.GAINS[-1]}
+        one["betas"] = applied(one, plan, Step(kind=kind_of(inner))).values["betas"]
+    if name in ("adamw", "damped"):  # With few tokens in a step, AdamW takes much of its time.
         group["fused"] = True
     if name == "damped":
         plan = {"inner_gain": 1, FRESH: recipe.FRESH_PART}
@@ -70,6 +74,12 @@ def make_optimizer(model: torch.nn.Module, name: str, lr: float) -> torch.optim.
 
         inner.register_step_post_hook(correct)
     return inner
+
+
+def warm_up(step: int, steps: int) -> float:
+    """Returns the factor of `Auto`'s warm-up in rounds of 12 steps."""
+    now = recipe.Situation(islands=4, step=step - step % 12, total_steps=steps, exchange_steps=10)
+    return recipe.warm_up(now, 12)
 
 
 def train_step(
@@ -156,6 +166,8 @@ def main(
             rate = pretrain.warm_up_and_cosine(
                 fraction * scale.steps, scale.steps // 10, scale.steps
             )
+            if AIDS[0] in arm.inner:
+                rate *= warm_up(len(steps_s), scale.steps)
             for group in inner.param_groups:
                 group["lr"] = trial.lr * rate
             value = train_step(model, inner, x.to(device), y.to(device))

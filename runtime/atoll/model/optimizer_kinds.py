@@ -55,6 +55,7 @@ _KNOWN = {
         ("atoll.methods.optim.muon", "atoll.methods.optim.lamb", "torchao.optim.adam"), _ADAM
     ),
     **dict.fromkeys(("bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"), _ADAM),
+    **{f"pytorch_optimizer.optimizer.{name}": _ADAM for name in ("soap", "splus")},
     **dict.fromkeys(("torch.optim.sgd", "bitsandbytes.optim.sgd"), _SGD),
 }
 """By module, or by class where torch names only the package as its module."""

@@ -83,6 +83,7 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
 
     # Both gains would also multiply the decay, which averaging has not shortened.
     is_decoupled = group.get("decoupled_weight_decay", kind.decouples_decay)
+    is_decoupled = group.get("weight_decouple", is_decoupled) and not group.get("fixed_decay")
     if group.get("weight_decay") and is_decoupled and steady != 1:
         values["weight_decay"] = group["weight_decay"] * (1 / steady)
 

@@ -106,12 +106,12 @@ def test_points_that_leave_nothing_to_check_give_no_law() -> None:
 
 def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
     files = (Path(__file__).parents[4] / "docs/results").glob("factor-*.jsonl")
-    known = cells.Results(
+    known = cells.Strongest(
         json.loads(line) for one in files for line in one.read_text().splitlines()
     )
     points = {}
     for cell in cells.CELLS:
-        if seeds := [one for seed in cell.seeds if (one := known.measure(cell, seed))]:
+        if seeds := known.seeds_of(cell)[0]:
             factor = geometric_mean(one.factor.value for one in seeds)
             points[cell] = Point(rounds=seeds[0].rounds, islands=cell.islands, factor=factor)
     for one in points.values():

@@ -87,7 +87,8 @@ def train(job, island: str, settings: dict, number: int) -> None:
         outer = getattr(atoll, history.method)(session, model, inner, keep=keep, **options)
         job.watch(outer, Model(history.width))
         habit.after_method(model)
-        if weight := dict(zip("abcd", history.weights, strict=False)).get(island):
+        if history.weights:
+            weight = dict(zip("abcd", history.weights, strict=False)).get(island, 1.0)
             outer.rounds.tally.give_weight(weight)
             is_private = is_private and atoll.Private(weight=weight)
         compute, wait = partial(_compute, job, island, outer), partial(job.wait, island, outer)

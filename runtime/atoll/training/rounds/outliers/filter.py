@@ -41,6 +41,7 @@ _RECOVERY_STEPS = 10
 """Outliers this soon after a reset belong to the same fault. They were staged before it, or come
 from the large first steps of a fresh optimizer."""
 _MOMENTS = {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "square_avg", "momentum_buffer"}
+_MOMENTS |= {"GG", "Q", "precondition_frequency", "shampoo_beta"}  # of SOAP
 """Optimizers create this state again if it is missing. Other state may hold weights."""
 
 
