@@ -49,6 +49,7 @@ MODULES = {
     "atoll.client": "atoll.session.client",
     "atoll.config": "atoll.system.config",
     "atoll.config_values": "atoll.system.config_values",
+    "atoll.model.gathered": "atoll.model.weights.fsdp",
     "atoll.control.membership.parting": "atoll.control.membership.departure",
     "atoll.control.membership.places": "atoll.control.membership.peer_bitset",
     "atoll.control.membership.row": "atoll.control.membership.link_probes",

@@ -216,7 +216,7 @@ class Method:
 
         Do not train inside the block. It costs one copy of the model on the host. A single process
         of an island may use it without the others, unless FSDP2 has run a forward pass since the
-        last step.
+        last step. With ZeRO 1 to 3, all of them must.
         """
         with contextlib.ExitStack() as stack:
             stack.enter_context(self.rounds.session.activity.working("evaluating or saving"))
@@ -225,6 +225,7 @@ class Method:
             for fragment, state in self.rounds.shared.by_fragment():
                 stack.callback(fragment.show(state.theta))
             project()
+            self.rounds.script.copies.weights.after_write()
             stack.enter_context(self.rounds.shared.attached.buffers.shown())
             yield
 

@@ -11,6 +11,7 @@ from collections.abc import Collection
 import torch
 
 from atoll.errors import MisuseError
+from atoll.model.optimizers import trained_by
 from atoll.model.tensors import parameters_of
 
 logger = logging.getLogger(__name__)
@@ -30,7 +31,7 @@ class ModelWatch:
         # The hook is a plain dictionary's method, so the model can still be copied and pickled.
         self._loaded: dict[torch.nn.Module, object] = {}
         for module in model.modules():
-            is_trained = any(id(p) in self._kinds for p in module._parameters.values())
+            is_trained = any(p is not None and p.requires_grad for p in module._parameters.values())
             if is_trained and not isinstance(module, torch.jit.ScriptModule):
                 module.register_load_state_dict_post_hook(self._loaded.__setitem__)  # type: ignore[no-untyped-call]
 
@@ -65,8 +66,7 @@ class ModelWatch:
         self._warn_of_outsiders()
 
     def _warn_of_outsiders(self) -> None:
-        groups = self._optimizer.param_groups if self._optimizer else []
-        trained = [p for group in groups for p in group["params"]]
+        trained = trained_by(self._optimizer) if self._optimizer else []
         outside = [p for p in trained if p.requires_grad and id(p) not in self._known]
         self._known |= set(map(id, outside))
         if outside:

@@ -63,9 +63,11 @@ class Limits:
 class Constraints:
     """The constraints on one model. A process has one, also with several siblings."""
 
-    def __init__(self, parameters: Mapping[str, torch.Tensor], owner: str) -> None:
+    def __init__(
+        self, parameters: Mapping[str, torch.Tensor], owner: str, *, can_project: bool = True
+    ) -> None:
         """`owner` names the method, for messages."""
-        self._parameters, self._owner = parameters, owner
+        self._parameters, self._owner, self._can_project = parameters, owner, can_project
         self.watch = EditWatch(parameters)
         self.project: Callable[[], object] | None = None
         self.of_job: Callable[[], Bounds | None] = dict
@@ -90,6 +92,11 @@ class Constraints:
             raise MisuseError(
                 "project must be a function without arguments that applies the script's "
                 f"constraints to the model in place, not a {type(project).__name__}"
+            )
+        if project is not None and not self._can_project:
+            raise MisuseError(
+                "project= would change the model's parameters, and DeepSpeed overwrites those from "
+                "its master weights in every step; apply the constraint in the forward pass"
             )
         self.project = project
 

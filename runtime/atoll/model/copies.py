@@ -1,6 +1,7 @@
 """Keeps everything that torch or an optimizer derives from the weights in step with atoll's writes.
 
-    FSDP2's gathered parameters, float8 scales, autocast's cache    are dropped
+    gathered or rounded parameters (`atoll.model.weights`)          are dropped or renewed
+    float8 scales, autocast's cache                                 are dropped
     the script's constraints                                        are applied again
     master weights                                                  follow the model
     any other copy                                                  is reported
@@ -17,11 +18,11 @@ from typing import Any
 import torch
 
 from atoll.model.constraints import Constraints
-from atoll.model.gathered import Gathered
 from atoll.model.masters import Masters
 from atoll.model.optimizers import unwrapped
 from atoll.model.tensors import parameters_of
 from atoll.model.undone import UndoCheck
+from atoll.model.weights.finding import weights_of
 
 
 class WeightCopies:
@@ -31,19 +32,19 @@ class WeightCopies:
         """Call it before anything writes to the model. `owner` names the method, for messages.
         Raises MisuseError."""
         self._parameters = parameters_of(model)
-        self._gathered = gathered = Gathered(model)
+        self.weights = weights = weights_of(model)
         # An evaluation just before the optimizer's step has gathered the old values.
-        if gathered and hasattr(unwrapped(inner), "_optimizer_step_post_hooks"):
-            unwrapped(inner).register_step_post_hook(lambda *_: gathered.free(prefetched=False))
+        if weights.gathers and hasattr(unwrapped(inner), "_optimizer_step_post_hooks"):
+            unwrapped(inner).register_step_post_hook(lambda *_: weights.after_step())
         self.masters = Masters(self._parameters, inner)
-        self.constraints = Constraints(self._parameters, owner)
+        self.constraints = Constraints(self._parameters, owner, can_project=weights.can_project)
         self._undo_check = UndoCheck(self._parameters, inner, owner)
 
     def after_step(self, steps: int) -> None:
         """Call it after this process's step number `steps`. Raises MisuseError."""
         if steps == 1:  # A late island's model is written to before it stages anything.
             self.masters.look()
-        self._gathered.free(prefetched=False)
+        self.weights.after_step()
         self._undo_check.after_step()
 
     def after_write(self) -> None:
@@ -69,7 +70,7 @@ class WeightCopies:
                 weight._precomputed_scale = scale
 
     def _drop_derived(self) -> None:
-        self._gathered.free()
+        self.weights.after_write()
         torch.clear_autocast_cache()
         for weight in self._float8_weights():
             weight._precomputed_scale = None  # torchao then computes it in the forward pass.

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 import torch
 
 from atoll.errors import MisuseError
-from atoll.model.optimizers import state_of, stepped_by
+from atoll.model.optimizers import state_of, trained_by
 from atoll.model.tensors import is_wrapper, local_of, sample_of
 
 _Pair = tuple[torch.Tensor, torch.Tensor]
@@ -42,7 +42,7 @@ class Masters:
         """Call it before anything writes to the model, because masters are known by their values.
         Raises MisuseError."""
         self._parameters, self._inner = parameters, inner
-        self.outside = _find_outside(parameters, inner)
+        self.outside = outside_masters(parameters, inner)
         """The masters that are not in the optimizer's state, by their parameter's name."""
         self._keys = _USUAL_KEYS
         self._checks_left = 3
@@ -87,12 +87,12 @@ class Masters:
         return by_key
 
 
-def _find_outside(
+def outside_masters(
     parameters: Mapping[str, torch.Tensor], inner: torch.optim.Optimizer
 ) -> dict[str, torch.Tensor]:
     """Pairs the parameters that the optimizer lacks with its tensors that the model lacks. Those
     with equal values, such as zero biases, are paired in order."""
-    stepped = {id(tensor): tensor for tensor in stepped_by(inner)}
+    stepped = {id(tensor): tensor for tensor in trained_by(inner)}
     masters = {
         name: master
         for name, parameter in parameters.items()

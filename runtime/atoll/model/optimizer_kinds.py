@@ -56,6 +56,11 @@ _KNOWN = {
     ),
     **dict.fromkeys(("bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"), _ADAM),
     **{f"pytorch_optimizer.optimizer.{name}": _ADAM for name in ("soap", "splus")},
+    **dict.fromkeys(
+        ("deepspeed.ops.adam.fused_adam", "deepspeed.ops.adam.cpu_adam"),
+        replace(_ADAM, is_torch_adam=True),
+    ),
+    **dict.fromkeys(("deepspeed.ops.lion.fused_lion", "deepspeed.ops.lion.cpu_lion"), Kind()),
     **dict.fromkeys(("torch.optim.sgd", "bitsandbytes.optim.sgd"), _SGD),
 }
 """By module, or by class where torch names only the package as its module."""
@@ -104,7 +109,8 @@ def _kind_of_part(wrapped: torch.optim.Optimizer) -> Kind:
     own = getattr(part, "optim", part)
     for base in type(own).__mro__:
         if kind := _KNOWN.get(base.__module__) or _KNOWN.get(f"{base.__module__}.{base.__name__}"):
-            if not getattr(own, "is_adamw", True):  # torchao has Adam and AdamW in one module.
+            # torchao and DeepSpeed have Adam and AdamW in one module.
+            if not getattr(own, "is_adamw", getattr(own, "adam_w_mode", True)):
                 kind = replace(kind, decouples_decay=False)
             steps = {inspect.unwrap(getattr(one, "step", one)) for one in (type(part), base)}
             return kind if len(steps) == 1 else replace(kind, is_torch_adam=False)

@@ -7,18 +7,20 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MisuseError
+from atoll.model.weights.finding import weights_stepped_by
 
 if TYPE_CHECKING:
     import torch
 
-_PLAIN = ("torch.optim.", "atoll.methods.optim.", "transformers.optimization")
+_PLAIN = ("torch.optim.", "atoll.methods.optim.", "transformers.optimization", "deepspeed.ops.")
 """The optimizers of these modules change the parameters in place, and never communicate."""
+_WRAPPERS = ("accelerate.", "lightning", "pytorch_lightning.", "deepspeed.runtime.")
 _LOW_BIT = ("torchao.optim.adam", "bitsandbytes.optim.")
 
 
 def unwrapped(inner: Any) -> Any:
-    """Returns the optimizer inside Accelerate's or Lightning's wrapper, or `inner` itself."""
-    while type(inner).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
+    """Returns the optimizer inside the wrappers of other libraries, or `inner` itself."""
+    while type(inner).__module__.startswith(_WRAPPERS):
         if not hasattr(inner, "optimizer"):
             break
         inner = inner.optimizer
@@ -36,7 +38,15 @@ def is_divided(inner: torch.optim.Optimizer) -> bool:
 
 
 def local_optimizer(inner: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """Returns the optimizer that holds this process's state. Raises MisuseError if none does."""
+    """Returns an optimizer with this process's state by parameter. Raises MisuseError."""
+    return _by_parameter(inner) or _holder_of_state(inner)
+
+
+def _by_parameter(inner: torch.optim.Optimizer) -> Any:
+    return (weights := weights_stepped_by(unwrapped(inner))) and weights.by_parameter
+
+
+def _holder_of_state(inner: torch.optim.Optimizer) -> torch.optim.Optimizer:
     if not is_divided(inner):
         return inner
     local: torch.optim.Optimizer | None = getattr(unwrapped(inner), "optim", None)
@@ -62,7 +72,7 @@ def kinds_of(inner: torch.optim.Optimizer) -> list[str]:
 def require_whole_state(inner: torch.optim.Optimizer, owner: str) -> None:
     """Raises MisuseError for a divided or quantized optimizer. `owner` is who needs its state."""
     is_low_bit = type(unwrapped(inner)).__module__.startswith(_LOW_BIT)
-    if is_divided(inner) or is_low_bit:
+    if is_divided(inner) or is_low_bit or _by_parameter(inner):
         how = "keeps it in a format of its own" if is_low_bit else "divides it among processes"
         raise MisuseError(
             f"{owner} shares the optimizer's state between islands, and {name_of(inner)} {how}; "
@@ -77,6 +87,21 @@ def name_of(inner: torch.optim.Optimizer) -> str:
 def stepped_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns the optimizer's tensors in the order in which `state_dict()` numbers them."""
     return [tensor for group in getattr(inner, "param_groups", ()) for tensor in group["params"]]
+
+
+def trained_by(inner: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Works like `stepped_by`, but gives the parameters' parts of flattened master weights."""
+    return stepped_by(_by_parameter(inner) or inner)
+
+
+def groups_of(inner: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    """Returns all parameter groups, also in a step that sees only some of them."""
+    return list(flattened.groups if (flattened := _by_parameter(inner)) else inner.param_groups)
+
+
+def begins_step(inner: torch.optim.Optimizer) -> bool:
+    """Call it from a step's hook. Returns False if this call continues the step of the last one."""
+    return (weights := weights_stepped_by(inner)) is None or weights.begins_step()
 
 
 def others_in(
@@ -103,13 +128,13 @@ def others_stepping(
 
 def positions_of(inner: torch.optim.Optimizer) -> list[int]:
     """Returns the numbers that the whole optimizer gives the tensors of `local_optimizer`."""
-    positions = {id(tensor): position for position, tensor in enumerate(stepped_by(inner))}
+    positions = {id(tensor): position for position, tensor in enumerate(trained_by(inner))}
     return [positions[id(tensor)] for tensor in stepped_by(local_optimizer(inner))]
 
 
 def state_of(inner: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:
-    """Returns this process's state by parameter. It is empty for a container of optimizers."""
-    return getattr(local_optimizer(inner), "state", {})
+    """Returns this process's state by stepped tensor. It is empty for a container of optimizers."""
+    return getattr(_holder_of_state(inner), "state", {})
 
 
 def undo_casts(
@@ -119,8 +144,8 @@ def undo_casts(
 ) -> None:
     """Restores these (index, key) of the `saved` state, which `load_state_dict` has cast to their
     parameter's dtype. That would round fp32 masters and moments to bf16."""
-    parameters = stepped_by(inner)
+    parameters, states = stepped_by(inner), inner.state
     for index, key in entries:
-        value, state = saved[index][key], inner.state[parameters[index]]
+        value, state = saved[index][key], states[parameters[index]]
         if key in state and state[key].dtype != value.dtype:
             state[key] = value.to(state[key].device)

@@ -1,6 +1,6 @@
 """Lists a model's parameters and buffers under names that no wrapper changes.
 
-`torch.compile`, activation checkpointing, FSDP and DistributedDataParallel each insert a level into
+`torch.compile`, activation checkpointing and the wrappers for parallelism each insert a level into
 the names. Without those levels, islands may wrap differently and an export fits the plain model.
 """
 
@@ -9,14 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MisuseError, TensorError
-from atoll.model.gathered import hidden_parameters
+from atoll.model.weights.finding import is_wrapper_level, require_reachable, weights_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     import torch
-
-_WRAPPER_LEVELS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
 
 
 def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
@@ -65,22 +63,24 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     return flat[:: len(flat) // 64 | 1]
 
 
+def dtype_in_model(parameter: torch.Tensor) -> torch.dtype:
+    """Returns the dtype that the model computes with, for a tensor of `parameters_of`."""
+    return getattr(parameter, "model_dtype", parameter.dtype)
+
+
 def plain_name(name: str) -> str:
     """Removes the wrapper levels that can be recognized without the model."""
-    return ".".join(level for level in name.split(".") if level not in _WRAPPER_LEVELS)
+    return ".".join(level for level in name.split(".") if not is_wrapper_level(level))
 
 
 def modules_of(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
     """Returns every module with the prefix of its tensors' names, such as "blocks.0."."""
-    from torch.nn.parallel import DataParallel, DistributedDataParallel
-
     by_path: dict[str, tuple[str, torch.nn.Module]] = {"": ("", model)}
     for path, module in model.named_modules():
         if path:
             above, _, level = path.rpartition(".")
             prefix, parent = by_path[above]
-            is_parallel = isinstance(parent, DataParallel | DistributedDataParallel)
-            is_wrapped = level in _WRAPPER_LEVELS or (is_parallel and level == "module")
+            is_wrapped = is_wrapper_level(level, parent)
             by_path[path] = (prefix if is_wrapped else f"{prefix}{level}.", module)
     return list(by_path.values())
 
@@ -88,16 +88,18 @@ def modules_of(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
 def parameters_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """Returns the parameters by name. A tied parameter appears once, under its first name.
 
-    They are FSDP2's sharded parameters even while it has gathered them.
+    They are the tensors that hold the weights (`atoll.model.weights`), also where the modules show
+    copies, and they include those that a method's optimizer trains beside the model.
     """
-    hidden = hidden_parameters(model)
+    weights = weights_of(model)
+    hidden = weights.hidden()
     by_id: dict[int, tuple[str, torch.nn.Parameter]] = {}
     for prefix, module in modules_of(model):
         for name, parameter in module._parameters.items():
             if parameter is not None:
                 lasting = hidden.get(id(parameter), parameter)
                 by_id.setdefault(id(lasting), (prefix + name, lasting))
-    return dict(by_id.values())
+    return dict(by_id.values()) | weights.outside
 
 
 def buffers_of(model: torch.nn.Module, *, transient: bool = False) -> dict[str, torch.Tensor]:
@@ -112,7 +114,7 @@ def buffers_of(model: torch.nn.Module, *, transient: bool = False) -> dict[str, 
 
 def wrapped_names(model: torch.nn.Module) -> dict[str, str]:
     """Maps plain names to torch's names where they differ. Older checkpoints use torch's names."""
-    hidden, named = hidden_parameters(model), (*model.named_parameters(), *model.named_buffers())
+    hidden, named = weights_of(model).hidden(), (*model.named_parameters(), *model.named_buffers())
     torch_names = {id(hidden.get(id(t), t)): name for name, t in named}
     own = {**parameters_of(model), **buffers_of(model, transient=True)}
     return {
@@ -127,11 +129,8 @@ def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """
     import torch
 
-    if not isinstance(model, torch.nn.Module):
-        raise MisuseError(
-            f"the model is a {type(model).__name__}, not a torch.nn.Module; put several models "
-            "into one torch.nn.ModuleDict"
-        )
+    require_module(model)
+    require_reachable(model)
     trained = {}
     for name, parameter in parameters_of(model).items():
         if isinstance(parameter, torch.nn.UninitializedParameter):
@@ -165,6 +164,22 @@ def trained_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
         shard = " in this process's shard; use fully_shard, or wrap the trainable modules singly"
         raise MisuseError(f"the model has no trainable parameter{shard if trained else ''}")
     return trained
+
+
+def require_module(model: object) -> None:
+    import torch
+
+    if not isinstance(model, torch.nn.Module):
+        raise MisuseError(
+            f"the model is a {type(model).__name__}, not a torch.nn.Module; put several models "
+            "into one torch.nn.ModuleDict"
+        )
+
+
+def is_exchangeable(tensor: torch.Tensor) -> bool:
+    """Returns whether `trained_of` would accept it."""
+    is_float = tensor.is_floating_point() and tensor.dtype.itemsize in (2, 4)
+    return is_float and not tensor.is_meta and _has_plain_numbers(tensor)
 
 
 def _has_plain_numbers(parameter: torch.Tensor) -> bool:

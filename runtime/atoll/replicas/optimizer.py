@@ -14,10 +14,10 @@ import torch
 
 from atoll import errors
 from atoll.data import ledger as ledgers
-from atoll.model.gathered import Gathered
 from atoll.model.masters import Masters
 from atoll.model.optimizers import name_of, parts_of, require_whole_state
 from atoll.model.tensors import parameters_of, trained_of
+from atoll.model.weights.finding import weights_of
 from atoll.replicas import schedule
 from atoll.replicas import state as states
 from atoll.replicas.durable import DurableReplicas
@@ -111,8 +111,8 @@ class FaultTolerantOptimizer:
                 "replicas do not share; give it the model's own parameters, in fp32 with "
                 "torch.autocast, or use an optimizer that keeps masters in its state"
             )
-        self._gathered = Gathered(ddp.module)
-        self._gathered.free()
+        self._weights = weights_of(ddp.module)
+        self._weights.after_write()
         self._state = durable = DurableReplicas(ddp, inner, scheduler, self._identity, scaler)
         durable.describe()  # raises if the state cannot be shared
         self._scale = LossScale(scaler, self, self._reducer.wait_for_totals) if scaler else None
@@ -361,7 +361,7 @@ class FaultTolerantOptimizer:
             if self._max_norm is not None:
                 torch.nn.utils.clip_grad_norm_(self._ddp.module.parameters(), self._max_norm)
             self.inner.step()
-            self._gathered.free()  # An evaluation may have gathered the old values.
+            self._weights.after_write()  # An evaluation may have gathered the old values.
         else:
             self.skipped += 1
             logger.log(

@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from accelerate.utils import send_to_device
+from accelerate.utils import DeepSpeedSchedulerWrapper, send_to_device
 from torch.nn.parallel import DistributedDataParallel
 
 from atoll.data.batches import Limits
 from atoll.data.ranks import DataRank, data_rank_of
 from atoll.errors import MisuseError
+from atoll.model.optimizers import unwrapped
 from atoll.model.packed import Packed, Unsendable
 from atoll.session.script_loops import package_of_caller, script_frames
 from atoll.trainers.loaders import data_of, note_tokenizer, reseed
@@ -205,7 +206,7 @@ class IslandLoader:
     @property
     def _schedules(self) -> list[Any]:
         """The accelerator also keeps those of the script's earlier trainings."""
-        own = (self._optimizer, self._optimizer.optimizer)
+        own = (self._optimizer, self._optimizer.optimizer, unwrapped(self._optimizer))
         every = self._accelerator._schedulers
         return [one for one in every if getattr(one.scheduler, "optimizer", own[0]) in own]
 
@@ -261,7 +262,8 @@ class IslandLoader:
             reseed(self._loader, rounds.seed(self._seed))
         for one in schedules:
             if one.step_with_optimizer:
-                rate = 1 if one.split_batches else accelerator.num_processes
+                is_once = one.split_batches or isinstance(one, DeepSpeedSchedulerWrapper)
+                rate = 1 if is_once else accelerator.num_processes
                 rounds.catch_up(one.scheduler, rate=rate)
                 rounds.method.rounds.script.loop.state.leave_alone(one)
         accelerator.step = 0  # A resumed round begins with a whole optimizer step.
@@ -307,10 +309,10 @@ class IslandLoader:
 def check_accelerator(accelerator: Accelerator) -> None:
     """Raises MisuseError if the accelerator keeps the weights where no method can reach them."""
     kind = accelerator.distributed_type.value
-    if kind in ("DEEPSPEED", "MEGATRON_LM", "XLA"):
+    if kind in ("MEGATRON_LM", "XLA"):
         raise MisuseError(
-            f"{kind} keeps its own copy of the weights, which exchanges would not reach; use DDP "
-            "or FSDP2 inside an island"
+            f"{kind} keeps its own copy of the weights, which exchanges would not reach; use DDP, "
+            "FSDP2 or DeepSpeed inside an island"
         )
     if accelerator.num_processes == 1 < int(os.environ.get("WORLD_SIZE", "1")):
         logger.warning(

@@ -117,7 +117,7 @@ class AtollCallback(TrainerCallback):
             epochs=args.num_train_epochs if args.max_steps <= 0 else None,
             data=_data_of(trainer, loader),
             resumed=resumed,
-            schedules=[trainer.lr_scheduler],
+            schedules=[_schedule_of(trainer)],
             keep=self._trl.keep,
             state=kept,
         )
@@ -386,7 +386,7 @@ class AtollCallback(TrainerCallback):
                 trainer.lr_scheduler, length = None, steps
                 trainer.create_scheduler(num_training_steps=steps)
                 trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
-        self.rounds.catch_up(trainer.lr_scheduler, length=length)
+        self.rounds.catch_up(_schedule_of(trainer), length=length)
 
     def _show_progress(self) -> None:
         trainer, rounds, state = self._trainer, self.rounds, self._trainer.state
@@ -484,6 +484,11 @@ def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
     return prompts_of(trainer, loader, part, seed) or data_of(
         loader, part, accumulate=args.gradient_accumulation_steps, seed=seed
     )
+
+
+def _schedule_of(trainer: Any) -> Any:
+    """Accelerate wraps the schedule that a DeepSpeed engine advances."""
+    return getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
 
 
 def _state_file(trainer: Any, folder: Path) -> Path:

@@ -209,7 +209,7 @@ class KeptState:
             self.is_own = all(state[key] == value for key, value in origin.items())
             self.is_of_site = state["island"] == origin["island"] or not self.has_sites
         small = state["parts"] if was_pending else {}
-        device = self._method.inner.param_groups[0]["params"][0].device
+        device = next(self._method.rounds.script.model.parameters()).device
         for name, part in self.parts.items():
             values = small.get(name, {}) | self._large.get(name, {})
             if not values or (only is not None and not only(name)):

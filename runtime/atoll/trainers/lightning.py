@@ -470,7 +470,7 @@ def _check(trainer: Trainer) -> None:
         raise MisuseError(
             f"the module has {len(trainer.optimizers)} optimizers; an outer method takes one"
         )
-    if (name := type(trainer.strategy).__name__) in ("DeepSpeedStrategy", "XLAStrategy"):
+    if (name := type(trainer.strategy).__name__) == "XLAStrategy":
         raise MisuseError(
             f"{name} keeps its own copy of the weights, which exchanges would not reach; use "
             'strategy="ddp" or ModelParallelStrategy inside an island'

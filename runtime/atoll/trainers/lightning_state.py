@@ -226,7 +226,8 @@ class Saver:
         path = callback.best_model_path
         has_file = gathered(os.path.exists(path))[0]
         lacks = bool(path) and (not has_file or gathered(path in self._unsure)[0])
-        is_sharded = type(trainer.strategy).__name__ in ("ModelParallelStrategy", "FSDPStrategy")
+        sharding = ("ModelParallelStrategy", "FSDPStrategy", "DeepSpeedStrategy")
+        is_sharded = any(kind.__name__ in sharding for kind in type(trainer.strategy).__mro__)
         loss = math.inf
         if rounds.can_compare and not is_sharded and final_model.on_any(rounds.session, lacks):
             checkpoint = {"state_dict": {"none": torch.zeros(1)}}

@@ -37,6 +37,7 @@ from atoll.trainers import final_model
 from atoll.trainers.kept_state import KeptState, Part, Values
 from atoll.trainers.loaders import gathered
 from atoll.trainers.schedules import MovableSchedule, rates_part
+from atoll.training.job.adoption import adopt
 from atoll.training.job.extra_state.kept import LOADED
 from atoll.training.job.extra_state.schedules import counts_steps, rates_of, schedules_in, set_rates
 
@@ -199,6 +200,7 @@ class TrainerRounds:
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
         """
+        _held, optimizer = adopt(model, optimizer)
         self.over, self.epoch, self._steering = False, 0, None
         self._committed_at, self._losses, self._is_cut_short = -1, [], False
         self.repeats, self._stride, self._steps_before, self._rounds_ended = 1, 1, 0, 0

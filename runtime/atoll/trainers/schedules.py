@@ -93,7 +93,7 @@ class MovableSchedule:
         target, count = int(min(step * self.rate + 1e-9, last)), count_of(schedule)
         if target == count:
             return
-        is_formula = type(schedule) is LambdaLR
+        is_formula = type(schedule) is LambdaLR or hasattr(schedule, "last_batch_iteration")
         if is_formula:
             schedule.last_epoch = target - 1
         elif target < count:  # Most schedules compute a rate from the one before.

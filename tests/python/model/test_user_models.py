@@ -19,6 +19,7 @@ from atoll.errors import MismatchError, MisuseError, TensorError
 from atoll.model import tensors
 from atoll.model.buffers import WINDOW_BYTES, SharedBuffers
 from atoll.model.export.checkpoint import WEIGHTS, export
+from atoll.training.job import adoption
 
 
 def net():
@@ -76,7 +77,7 @@ def test_a_wrapped_model_resumes_and_exports_unwrapped(tmp_path):
 def test_a_former_checkpoint_with_wrapped_names_opens(tmp_path, monkeypatch):
     first, second = nn.Linear(4, 4), nn.Linear(4, 4)
     with monkeypatch.context() as former:
-        former.setattr(tensors, "_WRAPPER_LEVELS", ())
+        former.setattr("atoll.model.weights.finding._WRAPPER_LEVELS", ())
         train(first, 2, url=tmp_path, wrap=torch.compile)
     outer = train(second, 2, url=tmp_path, wrap=torch.compile)
     assert torch.equal(first.weight, second.weight)
@@ -129,8 +130,30 @@ def test_parameters_without_plain_numbers_are_named(make, message):
         tensors.trained_of(make())
 
 
-def test_tensors_that_train_outside_the_model_are_reported(caplog):
-    train(net(), 0, wrap=lambda model: model[:2])
+def test_tensors_that_train_outside_the_model_resume_and_are_not_exported(tmp_path, caplog):
+    expected, resumed, url, body = net(), net(), tmp_path / "run", lambda model: model[:2]
+    train(expected, 4)
+    train(net(), 2, url=url, wrap=body)
+    train(resumed, 4, url=url, wrap=body)
+    torch.testing.assert_close(resumed.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    export(str(url), tmp_path / "out", model=None, on_damaged=pytest.fail)
+    load_model(body(net()), tmp_path / "out" / WEIGHTS)
+    assert not caplog.text
+
+
+def test_a_checkpoint_that_lacks_the_tensors_outside_the_model_resumes(tmp_path, monkeypatch):
+    """Releases before 0.6 did not store them."""
+    with monkeypatch.context() as patch:
+        patch.setattr(adoption, "_outside", lambda *_: [])
+        train(before := net(), 2, url=tmp_path, wrap=lambda model: model[:2])
+    assert train(resumed := net(), 0, url=tmp_path, wrap=lambda model: model[:2]).round == 2
+    assert resumed[0].bias.equal(before[0].bias)
+    assert resumed[2].bias.equal(net()[2].bias)
+
+
+def test_a_tensor_outside_the_model_that_cannot_be_exchanged_is_reported(caplog):
+    (model := net())[2].register_parameter("scale", nn.Parameter(torch.ones(()).double()))
+    train(model, 0, wrap=lambda model: model[:2])
     assert "1 tensors that are not parameters of the model" in caplog.text
 
 

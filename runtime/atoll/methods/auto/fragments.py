@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.methods.auto import recipe
 from atoll.model.flat.slices import whole
 from atoll.model.tensors import trained_of
+from atoll.storage.checkpoint.pieces import whole_numel
 from atoll.storage.checkpoint.strips import Rows, whole_name
 from atoll.training.island.vote import IslandVote
 from atoll.training.rounds.schedule import Fragments
@@ -96,9 +97,10 @@ def fragments_of(
         default: Returns the number for a new job, from the parameters of a process.
         of_job: Returns the `identity` of a job that has begun, which keeps its fragments.
     """
-    shapes = {name: tuple(parameter.shape) for name, parameter in trained_of(model).items()}
+    trained = trained_of(model)
+    shapes = {name: tuple(parameter.shape) for name, parameter in trained.items()}
     sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-    numel = max(vote.gather_before_joining(sum(sizes.values()), model))
+    numel = max(vote.gather_before_joining(sum(map(whole_numel, trained.values())), model))
     count = given or default(numel)
     has_strips = count > recipe.OF_WHOLE_TENSORS
     if has_strips or (count > 1 and not given):

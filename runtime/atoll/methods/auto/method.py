@@ -29,7 +29,9 @@ from atoll.methods.method import Method, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.model.optimizer_kinds import declare_adaptive, kind_of
 from atoll.model.optimizers import name_of, others_stepping
+from atoll.model.tensors import trained_of
 from atoll.training.island.vote import IslandVote
+from atoll.training.job.adoption import adopt
 from atoll.training.rounds.engine import Rounds
 from atoll.training.rounds.options import check_options
 from atoll.training.rounds.repeating import warn_of_measured_links
@@ -130,6 +132,7 @@ class Auto(Method):
         given = {name: value for name, value in named.items() if value is not None}
         _check(given, fragments, budget=budget, steps=steps, exchange_steps=exchange_steps)
         record = decisions.Record() if replay is None else decisions.Record.at(Path(replay))
+        _held, inner = adopt(model, inner)
         optimizers = (inner, *others_stepping(model, keep or {}, inner))
         for one in optimizers:
             declare_adaptive(one, adaptive)
@@ -280,5 +283,5 @@ def _schedule(
 
 
 def _accelerator_of(model: torch.nn.Module) -> torch.device | None:
-    devices = {parameter.device for parameter in model.parameters() if parameter.requires_grad}
+    devices = {parameter.device for parameter in trained_of(model).values()}
     return next((device for device in devices if device.type == "cuda" and len(devices) == 1), None)

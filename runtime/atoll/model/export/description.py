@@ -23,9 +23,10 @@ from atoll.errors import MisuseError
 from atoll.model.buffers import MAX_BYTES
 from atoll.model.export import flat_parameters, meaning, sentence_modules
 from atoll.model.frozen import digest_of, replaced_in
-from atoll.model.tensors import buffers_of, local_of, modules_of, parameters_of
+from atoll.model.tensors import buffers_of, dtype_in_model, local_of, modules_of, parameters_of
+from atoll.model.weights.plain import OUTSIDE, Segment
 from atoll.storage.checkpoint.manifest import DESCRIPTION
-from atoll.storage.checkpoint.pieces import pieces_of
+from atoll.storage.checkpoint.pieces import pieces_of, whole_numel
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ class Description:
         trained = [
             inner
             for name, parameter in parameters_of(model).items()
-            if parameter.requires_grad
+            if parameter.requires_grad and not name.startswith(OUTSIDE)
             for inner in ([one.name for one in segments[name]] if name in segments else [name])
         ]
         unused = replaced_in(model)  # They may differ between islands, and no export needs them.
@@ -253,15 +254,16 @@ def _active_adapters(model: Any) -> list[str]:
 
 def _main_dtype(model: torch.nn.Module) -> str:
     """Returns the dtype of most parameters. Adapters and norms may have a wider one."""
+    parameters = parameters_of(model).values()
     counts = {
-        name: sum(p.numel() for p in model.parameters() if p.dtype == getattr(torch, name))
+        name: sum(whole_numel(p) for p in parameters if dtype_in_model(p) == getattr(torch, name))
         for name in ("float32", "bfloat16", "float16")
     }
     return max(counts, key=counts.__getitem__)
 
 
 def _ties_of(model: torch.nn.Module) -> dict[str, str]:
-    """Compares the modules' current tensors, which FSDP2 may have replaced by gathered ones."""
+    """Compares the modules' current tensors, which may be copies of the weights."""
     modules = modules_of(model)
     firsts = {id(module): prefix for prefix, module in modules}
     repeated = [  # A module that has several places is listed only at its first.
@@ -284,7 +286,7 @@ def _ties_of(model: torch.nn.Module) -> dict[str, str]:
 def _frozen_pieces(
     model: torch.nn.Module,
     digests: Mapping[str, str],
-    segments: Mapping[str, list[flat_parameters.Segment]],
+    segments: Mapping[str, list[Segment]],
 ) -> Iterator[dict[str, Any]]:
     """Identifies this process's piece of each frozen parameter. Quantized ones get no digest."""
     frozen = {name: p for name, p in parameters_of(model).items() if name in digests}

@@ -14,9 +14,10 @@ from atoll.errors import CheckpointError, MisuseError
 from atoll.model.buffers import lags_in
 from atoll.model.export.averages import Average, averages_in
 from atoll.model.export.description import FACTS, is_inside
-from atoll.model.export.flat_parameters import Segment, unflattened
+from atoll.model.export.flat_parameters import unflattened
 from atoll.model.frozen import digest_of
 from atoll.model.tensors import plain_name
+from atoll.model.weights.plain import OUTSIDE, Segment
 from atoll.storage.checkpoint import catalog, rules
 from atoll.storage.checkpoint.manifest import DESCRIPTION, Piece, parse_piece
 from atoll.storage.checkpoint.pieces import Ambiguous, assembled, by_whole_names, index_of
@@ -180,7 +181,8 @@ def put_together(trained: Trained, parts: Iterable[Part]) -> None:
             shapes.update({one.name: one.shape for each in segments.values() for one in each})
             buffers.update(groups[BUFFERS] | buffers)
             for located, tensors in by_whole_names(pieces, groups[PARAMETERS]):
-                yield unflattened(segments, located, tensors)
+                if not any(name.startswith(OUTSIDE) for name in tensors):  # no part of the model
+                    yield unflattened(segments, located, tensors)
 
     try:
         parameters = assembled(shards())

@@ -13,6 +13,7 @@ from atoll.storage.checkpoint.strips import whole_name
 if TYPE_CHECKING:
     import torch
 
+_PIECE = "_atoll_piece"
 _MAX_DRIFT = 0.1
 """The relative distance up to which two processes' tensors count as copies. Lossy codecs let copies
 drift by far less; different parts of a matrix are about 1.4 apart."""
@@ -22,9 +23,36 @@ class Ambiguous(ValueError):
     """The parts are intact, but do not say how they form one tensor."""
 
 
+def locate(tensor: torch.Tensor, piece: Piece) -> None:
+    """Marks a plain tensor as this process's piece of a whole one."""
+    vars(tensor)[_PIECE] = piece
+
+
+def is_piece(tensor: object) -> bool:
+    """Returns whether it is a DTensor, or was given to `locate`."""
+    return hasattr(tensor, "to_local") or hasattr(tensor, _PIECE)
+
+
+def data_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns `tensor.data`, located as the tensor is."""
+    data = tensor.data
+    if hasattr(tensor, _PIECE):
+        locate(data, getattr(tensor, _PIECE))
+    return data
+
+
+def whole_numel(tensor: Any) -> int:
+    """Counts the elements of a tensor, or of the whole one of which it is a piece."""
+    return math.prod(getattr(tensor, _PIECE, tensor).shape)
+
+
 def pieces_of(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, Piece]:
-    """Locates this process's piece of each DTensor, by name."""
-    return {name: _piece_of(tensor) for name, tensor in named if hasattr(tensor, "to_local")}
+    """Locates this process's piece of each sharded tensor, by name."""
+    return {
+        name: getattr(tensor, _PIECE, None) or _piece_of(tensor)
+        for name, tensor in named
+        if is_piece(tensor)
+    }
 
 
 def _piece_of(tensor: Any) -> Piece:
@@ -75,7 +103,7 @@ def rows_of(tensor: torch.Tensor, piece: Piece | None, *, dim: int, begin: int) 
 
     `piece` locates the local tensor within the whole one; None means that it is the whole one.
     """
-    shape = tuple(tensor.shape)
+    shape = tuple(tensor.shape) if piece is None else piece.shape
     if piece is not None and piece.runs is not None:
         runs = list(piece.runs)
         runs[dim] = _runs_of(_indices_of(runs[dim])[begin:])

@@ -11,7 +11,9 @@ from atoll.errors import ConfigError, MismatchError, MisuseError
 from atoll.model.export.trained import Trained
 from atoll.model.frozen import replaced_in
 from atoll.model.tensors import buffers_of, parameters_of
+from atoll.model.weights.finding import require_reachable
 from atoll.session.client import identity_of
+from atoll.storage.checkpoint.pieces import is_piece
 from atoll.storage.follower.versions import Follower, Version
 from atoll.system.config import session_settings
 
@@ -52,7 +54,8 @@ def follow(
     """
     if not isinstance(model, torch.nn.Module):
         raise MisuseError(f"follow needs a torch.nn.Module first, not a {type(model).__name__}")
-    if any(one.is_meta or hasattr(one, "to_local") for one in model.parameters()):
+    require_reachable(model)
+    if any(one.is_meta or is_piece(one) for one in model.parameters()):
         raise MisuseError("follow needs whole parameters, and these are sharded or on meta")
     given = {**(settings or {}), **({"coordinator": coordinator} if coordinator else {})}
     resolved = session_settings(given)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     import torch
 
+    from atoll.model.weights.plain import Weights
     from atoll.session.host import MethodHost
     from atoll.storage.checkpoint.manifest import Piece
     from atoll.training.island.resharding import ReshardedModel
@@ -52,14 +53,19 @@ class Replication:
 class Division:
     """Divides a model among the peers of this session's island."""
 
-    def __init__(self, session: MethodHost, vote: IslandVote) -> None:
-        """Raises MisuseError if a small island has no torch.distributed process group."""
-        self._session, self._vote = session, vote
+    def __init__(self, session: MethodHost, vote: IslandVote, weights: Weights) -> None:
+        """Raises MisuseError if a small island cannot stand for a full one."""
+        self._session, self._vote, self._unaveraged = session, vote, weights.unaveraged()
         self.sibling = sibling = session.sibling
         timeout_s = session.settings.op_timeout_s
         own = IslandGroup(sibling.process, sibling.processes, session.shards, timeout_s=timeout_s)
         self._island = sibling.once(lambda: own)
         self._is_small = sibling.processes < session.shards
+        if self._is_small and weights.why_not_small:
+            raise MisuseError(
+                f"this island has {sibling.processes} processes and the job {session.shards}, and "
+                f"{weights.why_not_small}; give all islands the same number of processes"
+            )
         if self._is_small and not own.is_joined:
             raise MisuseError(
                 f"the {sibling.processes} processes of this island must train one model together; "
@@ -110,9 +116,16 @@ class Division:
             return None
         devices = (local_of(parameter).device for parameter in trained.values())
         self._island.use_accelerator_of(devices)
-        holders: ReplicaMap = {}
+        own = [name for name, one in trained.items() if id(one) in self._unaveraged]
+        if self._is_small and own and self.sibling.processes > 1:
+            raise MisuseError(
+                f"each process of this island trains its own {own[0]}, which DDP ignores or does "
+                "not hold; give all islands the same number of processes"
+            )
+        # The peers of a single process share even those.
+        holders: ReplicaMap = {} if self._is_small else dict.fromkeys(own, (shard,))
         groups = []
-        plain = [name for name in trained if name not in pieces]
+        plain = [name for name in trained if name not in pieces and name not in holders]
         for names in (plain, [name for name in trained if name in pieces]):
             digests = self._gather(
                 _digest_of((name, trained[name], pieces.get(name)) for name in names)

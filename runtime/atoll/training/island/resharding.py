@@ -24,7 +24,9 @@ from torch.utils._pytree import tree_leaves
 from atoll.errors import MisuseError
 from atoll.model.flat.slices import chunk, overlaps
 from atoll.model.tensors import is_wrapper, local_of, parameters_of
+from atoll.model.weights.finding import weights_of
 from atoll.storage.checkpoint.manifest import Piece
+from atoll.storage.checkpoint.pieces import is_piece
 from atoll.storage.checkpoint.strips import whole_name
 
 if TYPE_CHECKING:
@@ -275,7 +277,9 @@ class ReshardedFragment:
 
 def why_not_resharded(model: torch.nn.Module, keep: Mapping[str, Any], processes: int) -> str:
     """Returns why `ReshardedModel` would refuse the model or the kept objects, or ""."""
-    sharded = {name: p for name, p in parameters_of(model).items() if hasattr(p, "to_local")}
+    if why := weights_of(model).why_not_small:
+        return why
+    sharded = {name: p for name, p in parameters_of(model).items() if is_piece(p)}
     try:
         for name, parameter in sharded.items():
             _sharded_dim(name, parameter, processes)

@@ -23,7 +23,7 @@ from atoll.compat import former_auto
 from atoll.control.progress.settings import FRESH, Adjustable, Settings
 from atoll.model import remote
 from atoll.model.optimizer_kinds import can_hook, is_wrapper, kind_of, overrides_step
-from atoll.model.optimizers import kinds_of, name_of, parts_of, state_of, stepped_by
+from atoll.model.optimizers import begins_step, kinds_of, name_of, parts_of, state_of, stepped_by
 from atoll.model.tensors import shard_of
 from atoll.training.job import stepping
 from atoll.training.job.inner_rules import Step, applied, momentum_correction
@@ -191,7 +191,8 @@ class _Hooks:
         self._name, self._has_warned = kinds_of(optimizer)[0], False
         self.ramped: int | None = None  # the steps since it began without moments
         self.idle = 1  # the calls of `after_step` since its last step
-        self._in_round = 0
+        self._in_round = self._since_empty = 0
+        self._has_stepped = False  # in this round
         self._coarse: dict[int, bool] = {}  # by group, found once in a round
         self.last: list[tuple[Group, Group, Group]] = []  # each group, its own and applied values
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
@@ -210,7 +211,7 @@ class _Hooks:
 
     def begin_round(self) -> None:
         """A restart begins a round, so nothing from before it may decide a step."""
-        self._in_round, self._coarse = 0, {}
+        self._in_round, self._has_stepped, self._coarse = 0, False, {}
 
     def end_step(self) -> None:
         self.depth = 0
@@ -231,7 +232,10 @@ class _Hooks:
             return None
         if next(reversed(optimizer._optimizer_step_pre_hooks)) != self._before.id:
             return None  # A hook that the script has only just added would get the applied values.
-        since_empty = self._count_ramp(optimizer)
+        if begins_step(optimizer):
+            self._in_round += self._has_stepped
+            self._has_stepped, self._since_empty = True, self._count_ramp(optimizer)
+        since_empty = self._since_empty
         self._apply(optimizer, since_empty)
         closure: Any = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if not callable(closure) or remote.is_remote(optimizer):
@@ -251,7 +255,8 @@ class _Hooks:
 
     def _apply(self, optimizer: torch.optim.Optimizer, since_empty: int) -> None:
         self._restore()  # A step may have raised.
-        owner, is_remote, self.last = self._owner, remote.is_remote(optimizer), []
+        owner, is_remote = self._owner, remote.is_remote(optimizer)
+        self.last = [] if begins_step(optimizer) else self.last
         for number, group in enumerate(optimizer.param_groups):
             if number not in self._coarse:  # An elastic island's workers have master weights.
                 self._coarse[number] = not is_remote and _is_coarse(group)
@@ -286,7 +291,8 @@ class _Hooks:
     def _adds_gradients(self, group: Group, is_remote: bool) -> bool:
         """Returns whether a step of torch's Adam adds exactly the gradients to `exp_avg`."""
         is_decoupled = group.get("decoupled_weight_decay", self._kind.decouples_decay)
-        is_special = group["maximize"] or group["differentiable"] or (is_remote & group["amsgrad"])
+        is_special = group.get("maximize") or group.get("differentiable")
+        is_special = is_special or (is_remote and group["amsgrad"])
         return not is_special and bool(is_decoupled or not group["weight_decay"])
 
     def _scaled(self, number: int, rate: Any, factor: float) -> Any:
@@ -331,15 +337,15 @@ class _Hooks:
         self.ramped = taken + 1
         return self.ramped
 
-    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _after_step(self, optimizer: torch.optim.Optimizer, _: object, options: Group) -> None:
         if self.depth > 1:
             self.depth -= 1
             return
-        self._in_round += 1
         # Under a GradScaler a fused optimizer skips a step by itself.
         if self._damped and not getattr(optimizer, "found_inf", None):
+            scale = options.get("grad_scale", 1.0)  # DeepSpeed's CPUAdam clips in its kernel.
             for group, fresh in self._damped:
-                _correct_momentum(optimizer, group, momentum_correction(fresh))
+                _correct_momentum(optimizer, group, momentum_correction(fresh), scale)
         if not self._has_warned and self._has_set_rate():
             self._has_warned = True
             logger.warning(
@@ -379,7 +385,9 @@ class _Hooks:
         self._products.clear()
 
 
-def _correct_momentum(optimizer: torch.optim.Optimizer, group: Group, weight: float) -> None:
+def _correct_momentum(
+    optimizer: torch.optim.Optimizer, group: Group, weight: float, scale: float
+) -> None:
     import torch
 
     alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
@@ -388,7 +396,9 @@ def _correct_momentum(optimizer: torch.optim.Optimizer, group: Group, weight: fl
             pair = optimizer.state[parameter]["exp_avg"], parameter.grad
             if len({getattr(one, "placements", None) for one in pair}) == 1:
                 pair = shard_of(pair[0]), shard_of(pair[1])
-            if pair[0].dtype == pair[1].dtype:
+            if scale != 1:
+                pair[0].mul_(1 - weight).add_(pair[1], alpha=weight * scale)
+            elif pair[0].dtype == pair[1].dtype:
                 alike[type(pair[0]), pair[0].device, pair[0].dtype].append(pair)
             else:  # One by one, because all casts together would be a copy of the gradients.
                 pair[0].lerp_(pair[1].to(pair[0].dtype), weight)

@@ -23,6 +23,8 @@ import torch
 
 from atoll.control.progress.report import Rates
 from atoll.errors import MismatchError
+from atoll.model.optimizers import groups_of, trained_by
+from atoll.storage.checkpoint.pieces import is_piece, whole_numel
 from atoll.training.job.extra_state.inner_settings import OWN_ADVICE
 from atoll.training.job.extra_state.schedules import set_rate
 
@@ -111,9 +113,8 @@ class JobRate:
 
     def _stepped_numel(self) -> int:
         """Counts what is trained now. All of the island's processes get the same."""
-        tensors = (p for group in self._groups() for p in group["params"] if p.requires_grad)
-        counted = (p for p in tensors if self._has_whole_model or hasattr(p, "to_local"))
-        return max(1, sum(int(p.numel()) for p in counted))
+        tensors = (p for one in self._optimizers for p in trained_by(one) if p.requires_grad)
+        return max(1, sum(whole_numel(p) for p in tensors if self._has_whole_model or is_piece(p)))
 
     # --- following --------------------------------------------------------------------------------
 
@@ -177,7 +178,7 @@ class JobRate:
         return [(group, rate) for group, rate in pairs if group.get("lr") is not None]
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for one in self._optimizers for group in one.param_groups]
+        return [group for one in self._optimizers for group in groups_of(one)]
 
 
 def _leader_of(islands: Sequence[Rates]) -> Rates:

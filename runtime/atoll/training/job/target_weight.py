@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from atoll.model.optimizers import local_optimizer, state_of
+from atoll.model.optimizers import local_optimizer
 from atoll.model.tensors import is_wrapper, local_of, sample_of
 from atoll.training.island.vote import Topic
 
@@ -85,8 +85,8 @@ class TargetWeight:
 
     def _sizes(self) -> tuple[float, float]:
         """Returns the sum and the number of some of Adam's denominators in this process."""
-        states, parts = state_of(self._inner), []
-        groups = getattr(local_optimizer(self._inner), "param_groups", ())
+        local, parts = local_optimizer(self._inner), []
+        states, groups = getattr(local, "state", {}), getattr(local, "param_groups", ())
         pairs = [(group, one) for group in groups for one in group["params"] if one in states]
         for group, parameter in pairs[:: max(1, len(pairs) // _TENSORS)]:
             squares, step = states[parameter].get("exp_avg_sq"), states[parameter].get("step")

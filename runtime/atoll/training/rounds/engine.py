@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from atoll import errors
 from atoll.control.progress.work import Tally
+from atoll.training.job.adoption import adopt
 from atoll.training.job.operator_commands import OperatorCommands
 from atoll.training.job.policy_controller import PolicyController
 from atoll.training.job.round_controller import RoundController
@@ -97,6 +98,7 @@ class Rounds:
                 f"{name} takes one optimizer as inner; name the others in keep=, as in "
                 'keep={"muon": muon}'
             )
+        _held, inner = adopt(model, inner)  # until the script's side holds them
         self.schedule = schedule
         self.exchange: Exchange[Any] = exchange
         self.outer_step: OuterStep[Any] = step

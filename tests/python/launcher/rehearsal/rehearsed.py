@@ -32,7 +32,7 @@ torch.manual_seed(0)
 pairs = torch.randint(int(Path("classes.txt").read_text()), (20_000, 2))
 width = 2000 if "every-step" in faults else 16 + ("shape" in faults and island == "island-1")
 layers = torch.nn.Embedding(8, width), torch.nn.Flatten(), torch.nn.Linear(2 * width, 8)
-model, scale = torch.nn.Sequential(*layers), torch.nn.Parameter(torch.ones(()))
+model, scale = torch.nn.Sequential(*layers), torch.nn.Parameter(torch.ones(()).double())
 trained = [*model.parameters(), *[scale] * ("outside" in faults)]
 inner = torch.optim.Adam(trained, lr=1e-12 if "rate" in faults else 0.16 / width)
 first = {name: one.clone() for name, one in model.state_dict().items()}

@@ -16,6 +16,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
+from atoll.model.optimizers import trained_by
 from atoll.model.packed import SLICE, Packed, Unsendable, unpacked
 from atoll.model.stateful import LOAD_ERRORS, stateful_of
 from atoll.model.tensors import local_of
@@ -162,7 +163,7 @@ class KeptObjects:
         """The objects that `for_undoing` leaves out, apart from optimizers."""
         self._sort_by_size()
         self._unsendable: set[str] = set()
-        parameters = [p for group in inner.param_groups for p in group["params"]]
+        parameters = trained_by(inner)
         numel = sum(local_of(p).numel() for p in parameters)
         self.most_bytes = _BASE_LIMIT_BYTES + 2 * sum(sizes.values()) + 16 * numel
         """The largest snapshot accepted from another island. It allows for twice the initial size,

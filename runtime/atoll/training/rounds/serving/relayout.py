@@ -20,7 +20,9 @@ from atoll.data import ledger as ledgers
 from atoll.data.plan import resized_block
 from atoll.errors import MismatchError
 from atoll.model.tensors import parameters_of
+from atoll.model.weights.plain import OUTSIDE
 from atoll.storage.checkpoint.other_layout import StoredPart, by_name, fill
+from atoll.storage.checkpoint.pieces import is_piece
 from atoll.storage.checkpoint.strips import whole_name
 from atoll.storage.checkpoint.write import PARAMETERS
 
@@ -48,7 +50,19 @@ def fill_groups(
         for name, target in named.items():
             own = whole_name(name)
             pieces = stored.get(own) or stored.get(wrapped.get(own, own), [])
-            fill(name, target, layout.pieces.get(name), pieces)
+            if pieces or not own.startswith(OUTSIDE):
+                fill(name, target, layout.pieces.get(name), pieces)
+            elif group == PARAMETERS:  # Releases before 0.6 did not store these.
+                target.copy_(_in_model(name, layout))
+            else:
+                target.zero_()
+
+
+def _in_model(name: str, layout: Layout) -> torch.Tensor:
+    """Returns the present values of a tensor of this process's vectors."""
+    fragment = layout.fragments[next(n for n, one in enumerate(layout.groups) if name in one)]
+    fragment.gather(flat := torch.empty(fragment.numel, dtype=torch.float32, device="cpu"))
+    return fragment.named(flat)[name]
 
 
 def flat_vector(
@@ -77,7 +91,7 @@ def comparable_frozen(parts: Sequence[StoredPart], model: torch.nn.Module) -> di
     first, *others = (part.manifest.values.get("frozen", {}) for part in parts)
     # Equal digests alone prove nothing: all shards of a constant are equal.
     was_sharded = any(other != first for other in others)
-    whole = [name for name, p in parameters_of(model).items() if not hasattr(p, "to_local")]
+    whole = [name for name, p in parameters_of(model).items() if not is_piece(p)]
     digests = {name: first[name] for name in whole if name in first and not was_sharded}
     if len(digests) < len(first):
         logger.warning(

@@ -17,10 +17,11 @@ from atoll.model import remote
 from atoll.model.export.description import Description
 from atoll.model.remote import REMOTES
 from atoll.model.stored_objects import saved_in
-from atoll.model.tensors import parameters_of
+from atoll.model.tensors import dtype_in_model, parameters_of
 from atoll.session.island_checkpoints import Held
 from atoll.storage.checkpoint.history import LEARNING
 from atoll.storage.checkpoint.other_layout import OtherLayout, StoredPart
+from atoll.storage.checkpoint.pieces import data_of, is_piece
 from atoll.storage.checkpoint.strips import whole_name
 from atoll.storage.publisher.stock import Traits
 from atoll.training.island.resharding import why_not_resharded
@@ -111,7 +112,9 @@ class SavedRounds(SavedState):
         # Each fragment has trained for some steps since its last exchange, so save the model too.
         remote.read(self._model.parameters())
         named, trained = parameters_of(self._model).items(), self._layout.trained
-        parameters = {n: one.data for n, one in sorted(named, key=lambda x: x[0] not in trained)}
+        parameters = {
+            n: data_of(one) for n, one in sorted(named, key=lambda x: x[0] not in trained)
+        }
         counts = self._tally.checkpoint_tensor(self.round)
         return {**parameters, "since their exchange": counts, **tensors}
 
@@ -170,7 +173,7 @@ class SavedRounds(SavedState):
             return "its script passes resume_from"
         if any(id(parameter) in REMOTES for parameter in trained.values()):
             return "it is elastic"
-        is_sharded = all(hasattr(parameter, "to_local") for parameter in trained.values())
+        is_sharded = all(map(is_piece, trained.values()))
         is_replicated = len(self._layout.replica_shards) == self._session.shards
         if processes > 1 and not (is_sharded or is_replicated):
             return "its model is wrapped neither in DistributedDataParallel nor in fully_shard"
@@ -249,7 +252,8 @@ class SavedRounds(SavedState):
             for number, fragment in enumerate(self._layout.fragments)
             for name, view in fragment.named(torch.empty(fragment.numel, device="meta")).items()
         }
-        dtypes = {name: str(self._layout.trained[whole_name(name)].dtype) for name in places}
+        trained = self._layout.trained
+        dtypes = {name: str(dtype_in_model(trained[whole_name(name)])) for name in places}
         return Traits(
             dtypes={name: dtype.removeprefix("torch.") for name, dtype in dtypes.items()},
             places=places,

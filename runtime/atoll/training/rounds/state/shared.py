@@ -17,6 +17,7 @@ from atoll.control.progress.work import Earlier, Work
 from atoll.data import ledger as ledgers
 from atoll.data.sites.roster import restarted
 from atoll.model.flat.pool import VectorPool
+from atoll.model.weights.finding import weights_of
 from atoll.system.accelerator.host_memory import pinned
 from atoll.training.island.division import Division
 from atoll.training.job.state import JobState
@@ -91,7 +92,7 @@ class RoundState(JobState):
         """Those of the outer step, before any round has changed them."""
         self.is_identical = step.is_identical
         """Whether all members hold the same bits."""
-        division = Division(session, self.island)
+        division = Division(session, self.island, weights_of(model))
         layout = Layout(model, schedule.split, division)
         kinds = (*step.kinds, *exchange.kinds)
         in_chunks = exchange.needs_chunks or (exchange.works_in_slabs and step.works_in_slabs)

@@ -1,0 +1,80 @@
+"""Chooses the implementation of `Weights` for a model, and remembers it while a method trains it.
+
+Thread: any.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from atoll.errors import MisuseError
+from atoll.model.weights import ddp, fsdp, zero
+from atoll.model.weights.plain import Weights
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    import torch
+
+_WRAPPER_LEVELS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))
+_ENGINE = "deepspeed.runtime.engine"
+
+_held = WeakValueDictionary[int, Weights]()
+"""By the id of a model, which its weights keep alive."""
+
+
+def weights_of(model: torch.nn.Module) -> Weights:
+    """Returns where the model's weights live. Only `hold` finds DeepSpeed's."""
+    return _held.get(id(model)) or _without_engine(model)
+
+
+def hold(
+    model: torch.nn.Module, inner: Any, instances_of: Callable[[type], Sequence[Any]]
+) -> Weights:
+    """Returns the weights that the unwrapped optimizer `inner` trains. `weights_of` returns them
+    too, for as long as the caller keeps them. Raises MisuseError.
+
+    A model has no reference to its DeepSpeed engine, so `instances_of` must search the heap.
+    """
+    if (held := _held.get(id(model))) is None or held.inner is not inner:
+        kind = _engine_class()
+        engines = [one for one in model.modules() if kind and isinstance(one, kind)]
+        engine = zero.engine_of(model, inner, [*engines, *(instances_of(kind) if kind else ())])
+        held = _without_engine(model) if engine is None else zero.Zero(model, engine)
+        held.inner, _held[id(model)] = inner, held
+    return held
+
+
+def weights_stepped_by(inner: object) -> Weights | None:
+    """Returns the held weights whose unwrapped optimizer this is."""
+    return next((one for one in list(_held.values()) if one.inner is inner), None)
+
+
+def require_reachable(model: torch.nn.Module) -> None:
+    """Raises MisuseError if DeepSpeed keeps the weights, and `hold` has not found them."""
+    if id(model) not in _held and any(map(zero.is_copy, model.parameters())):
+        raise MisuseError(
+            "DeepSpeed keeps this model's weights, which only a method with rounds reaches; use "
+            "atoll.Auto, or a model without a DeepSpeed engine"
+        )
+
+
+def is_wrapper_level(level: str, parent: torch.nn.Module | None = None) -> bool:
+    """Returns whether a wrapper has inserted this level into the names, below `parent`."""
+    if level != "module" or parent is None:
+        return level in _WRAPPER_LEVELS
+    from torch.nn.parallel import DataParallel, DistributedDataParallel
+
+    return isinstance(parent, (DataParallel, DistributedDataParallel, _engine_class() or ()))
+
+
+def _engine_class() -> type | None:
+    return getattr(sys.modules.get(_ENGINE), "DeepSpeedEngine", None)
+
+
+def _without_engine(model: torch.nn.Module) -> Weights:
+    if fsdp.is_in(model):
+        return fsdp.Fsdp(model)
+    return ddp.Ddp(model) if ddp.ignored_in(model) else Weights(model)
