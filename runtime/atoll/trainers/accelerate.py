@@ -326,6 +326,8 @@ def unwrapped_if_alone(model: Any) -> Any:
     act like it. Accelerate adds one whenever LOCAL_RANK is set, as it is on every island."""
     wrapper = getattr(model, "_orig_mod", model)  # torch.compile
     if type(wrapper) is DistributedDataParallel and wrapper.process_group.size() == 1:
+        wrapper.reducer._remove_autograd_hooks()
+        vars(wrapper).update(reducer=None, logger=None)  # Its buckets are as large as the model.
         wrapper.__class__ = _Alone
     return model.module if type(model) is _Alone else model
 

@@ -3,7 +3,8 @@
     trainer = Trainer(model, args, train_dataset=..., callbacks=[AtollCallback()])
 
 The Trainer fixes the number and length of its epochs before it calls a callback. This one therefore
-wraps `Trainer._run_epoch`, and runs the job's passes in the first call.
+wraps `Trainer._run_epoch`, and runs the job's passes in the first call. `huggingface_inline` serves
+the releases without that method.
 
 Thread: the user's.
 """
@@ -25,8 +26,10 @@ from accelerate.utils import send_to_device
 from transformers import Trainer, TrainerCallback
 
 import atoll
+from atoll.data.ranks import DataRank
 from atoll.errors import MisuseError
 from atoll.trainers.accelerate import check_accelerator, data_rank_in, unwrapped_if_alone
+from atoll.trainers.huggingface_inline import feed, has_inline_loop
 from atoll.trainers.huggingface_state import (
     POSITION_FILE,
     TrainerParts,
@@ -83,6 +86,7 @@ class AtollCallback(TrainerCallback):
         )
         """Gives access to the job's `method` and `session` during training."""
         self._overrides = Overrides()
+        self._is_inline = False
 
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -96,6 +100,9 @@ class AtollCallback(TrainerCallback):
         trainer = self._trainer = caller["self"]
         _check(trainer)
         self._overrides.close()
+        self._is_inline = has_inline_loop(_calling_frame())
+        if self._is_inline:
+            trainer._tr_loss = caller["tr_loss"]
         if hasattr(kwargs.get("processing_class"), "save_pretrained"):
             atoll.export_with(model, kwargs["processing_class"])
         else:
@@ -131,7 +138,10 @@ class AtollCallback(TrainerCallback):
         self._overrides.wrap(trainer, "training_step", self._training_step)
         self._overrides.wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
         self._overrides.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
-        if rounds.feeds:
+        if rounds.feeds and self._is_inline:
+            self._begin_passes(caller)
+            feed(_calling_frame(), self._next_pass)
+        elif rounds.feeds:
             self._overrides.wrap(trainer, "_run_epoch", self._run_passes)
         elif args.data_seed is None:
             reseed(loader, rounds.seed(args.seed))
@@ -155,6 +165,8 @@ class AtollCallback(TrainerCallback):
         loss, self._loss = self._loss, None
         if not self._is_repeating:
             self._phase, self._frame = "step", _calling_frame()
+            if self._is_inline:  # This loop replaces the tensor at every batch.
+                self._trainer._tr_loss = self._frame.f_locals["tr_loss"]
             self.rounds.step(loss)
         if self.rounds.over:
             control.should_training_stop = True
@@ -212,7 +224,13 @@ class AtollCallback(TrainerCallback):
             args = (complete_checkpoint(args[0], folder), *args[1:])
         elif given := kwargs.get("resume_from_checkpoint"):
             kwargs["resume_from_checkpoint"] = complete_checkpoint(given, folder)
-        return train(*args, **kwargs)
+        try:
+            return train(*args, **kwargs)
+        except BaseException:
+            if self._is_inline and self.rounds.is_training:
+                with self._leaving_on_error():
+                    raise
+            raise
 
     def _init_state(self, init: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
         """Leaves a resumed trainer an epoch to run. A small site takes more steps than it plans,
@@ -224,26 +242,41 @@ class AtollCallback(TrainerCallback):
         return epochs, batches
 
     def _run_passes(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
-        trainer, rounds, self._is_fed = self._trainer, self.rounds, True
-        handler, event = trainer.callback_handler, (trainer.args, trainer.state)
-        if arguments["resume_from_checkpoint"] is not None and not rounds.is_behind:
-            trainer._load_rng_state(arguments["resume_from_checkpoint"])
+        trainer, rounds = self._trainer, self.rounds
+        self._begin_passes(arguments)
         arguments |= dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
         arguments["resume_from_checkpoint"] = None
-        names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
-        self._act_arguments = [*map(arguments.get, names)]
         with self._leaving_on_error():
-            while not rounds.over or rounds.is_behind:
-                self._epoch = arguments["epoch"] = rounds.epoch
-                batches = self._batches()
-                if first := list(itertools.islice(batches, 1)):
-                    run_epoch(**arguments | {"train_dataloader": itertools.chain(first, batches)})
-                else:  # The Trainer would take a pass without a batch for the end.
-                    trainer.control = handler.on_epoch_end(*event, trainer.control)
-                    self._act()
+            while (batches := self._next_pass()) is not None:
+                run_epoch(**arguments | {"epoch": self._epoch, "train_dataloader": batches})
                 if not rounds.over:
-                    trainer.control = handler.on_epoch_begin(*event, trainer.control)
+                    self._call("on_epoch_begin")
         trainer.control.should_training_stop = True
+
+    def _begin_passes(self, variables: Mapping[str, Any]) -> None:
+        """Takes what the Trainer's loop over an epoch would begin with."""
+        self._is_fed = True
+        if variables["resume_from_checkpoint"] is not None and not self.rounds.is_behind:
+            self._trainer._load_rng_state(variables["resume_from_checkpoint"])
+        names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
+        self._act_arguments = [*map(variables.get, names)]
+
+    def _next_pass(self) -> Iterator[Any] | None:
+        """Returns the batches of the next pass that has any for this island, or None at the end."""
+        while not self.rounds.over or self.rounds.is_behind:
+            self._epoch, batches = self.rounds.epoch, self._batches()
+            if first := list(itertools.islice(batches, 1)):
+                return itertools.chain(first, batches)
+            self._call("on_epoch_end")  # The Trainer would take a pass without a batch for the end.
+            self._act()
+            if not self.rounds.over:
+                self._call("on_epoch_begin")
+        return None
+
+    def _call(self, event: str) -> None:
+        trainer = self._trainer
+        call = getattr(trainer.callback_handler, event)
+        trainer.control = call(trainer.args, trainer.state, trainer.control)
 
     def _act(self) -> None:
         """Logs, evaluates and saves outside of the Trainer's loop over an epoch."""
@@ -281,6 +314,8 @@ class AtollCallback(TrainerCallback):
         if self.rounds.is_behind:  # The job's state will say what is due.
             for name in (*_ACTS, "training_stop"):
                 setattr(self._trainer.control, f"should_{name}", False)
+        elif self._is_inline and self.rounds.over:
+            self._trainer.control.should_training_stop = True
         self._phase = "between"
 
     def _act_for_job(self, act: Callable[[], None]) -> None:
@@ -407,6 +442,7 @@ class AtollCallback(TrainerCallback):
         """Asks for what was due at steps that the job took without this island, or at its end."""
         args, state = self._trainer.args, self._trainer.state
         step, is_last = state.global_step, state.global_step >= state.max_steps
+        at_end = ("save",) if self._is_inline else ("evaluate", "save")
         for name, strategy, every in (
             ("log", args.logging_strategy, state.logging_steps),
             ("evaluate", args.eval_delay <= step and args.eval_strategy, state.eval_steps),
@@ -414,7 +450,7 @@ class AtollCallback(TrainerCallback):
         ):
             before = self._done_at[name]
             is_on = strategy == "steps" and every > 0 and step > before
-            if is_on and (step // every > before // every or (is_last and name != "log")):
+            if is_on and (step // every > before // every or (is_last and name in at_end)):
                 setattr(control, f"should_{name}", True)
 
     def _stop(self) -> None:
@@ -473,13 +509,19 @@ def _check(trainer: Any) -> None:
 
 def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
     args, kind = trainer.args, type(trainer)
-    if not hasattr(trainer, "_run_epoch"):
-        return "transformers is older than 5.3"
-    if "_run_epoch" not in _calling_frame().f_code.co_names:
-        return f"{kind.__name__} has a training loop of its own"
+    if not ("_run_epoch" in (frame := _calling_frame()).f_code.co_names or has_inline_loop(frame)):
+        is_old = frame.f_globals["__name__"] == "transformers.trainer"
+        return (
+            "transformers is older than 4.51"
+            if is_old
+            else f"{kind.__name__} has a training loop of its own"
+        )
     if hasattr(trainer, "rollout_worker"):
         return f"{kind.__name__} chooses its prompts in a worker"
-    part = data_rank_in(trainer.accelerator, together=trainer.get_tp_size())
+    together = trainer.get_tp_size() if hasattr(trainer, "get_tp_size") else 1  # since 4.52
+    part = data_rank_in(trainer.accelerator, together=together)
+    if type(loader).__module__.startswith("swift.") and hasattr(loader, "world_size"):
+        part = DataRank(index=loader.rank, count=loader.world_size)  # A sequence's parts share one.
     seed = args.seed if args.data_seed is None else args.data_seed
     return prompts_of(trainer, loader, part, seed) or data_of(
         loader, part, accumulate=args.gradient_accumulation_steps, seed=seed

@@ -24,7 +24,7 @@ def test_two_islands_end_with_equal_parameters(start):
     assert losses[-1] < losses[0]
     # The islands have different samples, so their gradients differ.
     texts = [(job.folder / f"island-{number}.log").read_text() for number in range(2)]
-    grads = [re.findall(r"'grad_norm': '([\d.e-]+)'", text) for text in texts]
+    grads = [re.findall(r"'grad_norm': '?([\d.e-]+)", text) for text in texts]
     assert grads[0] != grads[1]
     assert len(grads[0]) == len(grads[1]) == 10
 
@@ -96,7 +96,7 @@ def test_the_best_model_stays(tmp_path):
     assert trainer.evaluate()["eval_loss"] == pytest.approx(trainer.state.best_metric)
 
 
-def trained(folder, *callbacks, resume=None, **arguments):
+def trained(folder, *callbacks, resume=None, in_order=False, **arguments):
     from trainer_island import make_model, rows_of
     from transformers import Trainer, TrainingArguments
 
@@ -104,6 +104,8 @@ def trained(folder, *callbacks, resume=None, **arguments):
     args = TrainingArguments(folder, report_to="none", use_cpu=True, **usual | arguments)
     data = {"train_dataset": rows_of(range(40)), "eval_dataset": rows_of(range(4))}
     trainer = Trainer(make_model(), args, callbacks=list(callbacks), **data)
+    if in_order:
+        trainer._get_train_sampler = lambda *_: torch.utils.data.SequentialSampler(range(40))
     trainer.train(resume and str(folder / resume))
     return trainer
 
@@ -126,7 +128,7 @@ def callback_of(*method, **options):
 def test_one_island_logs_what_the_plain_trainer_logs(tmp_path, arguments):
     names, logs = ("step", "epoch", "loss", "learning_rate", "eval_loss", "train_loss"), []
     for callbacks in ([], [callback_of(atoll.LocalSGD, sync_every=4)]):
-        trainer = trained(tmp_path, *callbacks, train_sampling_strategy="sequential", **arguments)
+        trainer = trained(tmp_path, *callbacks, in_order=True, **arguments)
         logs.append([log.get(name, 0) for log in trainer.state.log_history for name in names])
     assert logs[1] == pytest.approx(logs[0], rel=1e-4)
 
@@ -211,7 +213,7 @@ def test_an_argument_that_only_auto_has_means_auto(tmp_path, options):
 
 
 LONE = """
-import sys, torch
+import sys, torch, weakref
 from accelerate import Accelerator
 from transformers import Trainer, TrainingArguments
 from atoll.trainers.accelerate import on_island
@@ -231,7 +233,9 @@ model, accelerator = make_model(), Accelerator(cpu=True)
 model.unused = torch.nn.Parameter(torch.ones(1))
 loader = torch.utils.data.DataLoader(torch.ones(8, 3).long(), 2)
 model, inner, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
+buckets = weakref.ref(model.reducer)
 for batch in on_island(accelerator, model, inner, loader, epochs=1):
+    assert buckets() is None
     accelerator.backward(model(batch, labels=batch).loss / model.config.vocab_size)
     inner.step()
     inner.zero_grad()
