@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -199,7 +199,10 @@ def run(
     args: tuple[str, ...],
     **options: object,
 ) -> int:
-    """Run SCRIPT with ARGS as islands on this machine, and keep them running."""
+    """Run SCRIPT with ARGS as islands on this machine, and keep them running.
+
+    SCRIPT is a Python file or any program, such as torchrun, accelerate, deepspeed, trl or bash.
+    """
     standalone = standalone or (elastic and join is None)
     if standalone == (join is not None):
         raise click.UsageError(
@@ -218,23 +221,30 @@ def run(
     if tls is not None:  # The islands inherit the variable.
         os.environ["ATOLL_TLS_DIR"] = str(tls.resolve())
     os.environ.update(option_variables(link_port=link_port, max_rate=max_rate))
-    settings = load_settings(config, os.environ, given)
-    if join is None and settings.run.value.nnodes > 1:
-        raise click.UsageError(
-            "--nnodes needs --join: start the coordinator by itself (atoll coordinator), or with "
-            "the first island"
-        )
+
+    def settings_with(implied: Mapping[str, object]) -> AllSettings:
+        """What the command implies counts only where the user has set nothing."""
+        origins = load_settings(config, os.environ, given).run.origins
+        options = {key: one for key, one in implied.items() if origins[key] == "default"} | given
+        settings = load_settings(config, os.environ, options)
+        if join is None and settings.run.value.nnodes > 1:
+            raise click.UsageError(
+                "--nnodes needs --join: start the coordinator by itself (atoll coordinator), or "
+                "with the first island"
+            )
+        if (host := advertise or default_advertise_host(settings)) is not None:
+            os.environ.update(advertise_variables(host, settings.session.value.bind_host))
+        return load_settings(config, os.environ, options)
+
+    settings = settings_with({})
     if is_new and settings.session.value.checkpoint_url is not None:
         raise click.UsageError("--new cannot be combined with ATOLL_CHECKPOINT_URL; name a new URL")
-    advertise = advertise or default_advertise_host(settings)
-    if advertise is not None:
-        os.environ.update(advertise_variables(advertise, settings.session.value.bind_host))
-        settings = load_settings(config, os.environ, given)
     from atoll_launcher.islands.run import RunRequest
     from atoll_launcher.islands.run import run as run_job
 
     request = RunRequest(
         settings=settings,
+        settings_with=settings_with,
         join=join,
         script=script,
         arguments=args,

@@ -8,5 +8,5 @@ from atoll_launcher.inside.tools import TOOLS
 if __name__ == "__main__":
     wanted = os.environ.get("NPROC_PER_NODE")
     if wanted and wanted != os.environ["LOCAL_WORLD_SIZE"]:
-        sys.exit(f"NPROC_PER_NODE does nothing under atoll run; pass --nproc-per-node {wanted}")
+        sys.exit(f"NPROC_PER_NODE asks for --nproc-per-node {wanted}; leave one of them out")
     TOOLS[sys.argv[1]].run(sys.argv[2], sys.argv[3:])

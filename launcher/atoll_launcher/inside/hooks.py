@@ -17,9 +17,12 @@ from typing import Any
 import atoll
 from atoll_launcher.inside import vllm_servers
 from atoll_launcher.inside.after_import import AfterImport, around
+from atoll_launcher.inside.refusals import megatron_hooks, refuse, refuse_megatron
 from atoll_launcher.inside.request import (
+    HANDOVER,
     NOTE,
     VARIABLE,
+    WIDER,
     CallbackRequest,
     parse_method,
     parse_options,
@@ -38,22 +41,45 @@ _UNJOINED = (
     "optimizer)`, loop over `session.batches(dataset, batch_size=...)`, and call "
     "`outer.step(loss)` after the optimizer's step (docs/start/porting.md)"
 )
+_WITHOUT_LINE = (
+    "the script trains with Accelerate and has not joined the job, so each island would train a "
+    "copy of its own. Add `from atoll.trainers.accelerate import on_island`, and after `prepare` "
+    "`loader = on_island(accelerator, model, optimizer, loader, epochs=...)`. If the script joins "
+    "later, pass --no-callback"
+)
 
 
 def install() -> None:
     """Sets the hooks of this process."""
+    if folder := os.environ.get(HANDOVER):
+        from atoll_launcher.inside.handover import Handover
+
+        sys.meta_path.insert(0, AfterImport(Handover(folder).hooks() | megatron_hooks(bool)))
+        return
     request = request_in(os.environ)
     trainers = Trainers(request)
     hooks: dict[str, Callable[[Any], None]] = {
+        **megatron_hooks(lambda: trainers.has_joined),
         "atoll.session.opening": lambda module: around(module, "next_training", trainers.join),
         "trl.generation.vllm_client": vllm_servers.watch,
         "trl.extras.vllm_client": vllm_servers.watch,
     }
+    for fabric in ("lightning.fabric", "lightning_fabric"):
+        hooks[f"{fabric}.plugins.environments.torchelastic"] = lambda one: around(
+            one.TorchElasticEnvironment, "validate_settings", trainers.count_devices
+        )
     if os.getsid(0) == os.getpid():  # The launcher has started it, and not the script.
         watch = LoopWatch(lambda: trainers.has_joined)
         hooks["torch.optim.optimizer"] = lambda one: around(one.Optimizer, "__init__", watch.add)
     if request.is_wanted:
+        refuse_megatron(os.environ)
         hooks |= {
+            "accelerate.accelerator": lambda one: around(
+                one.Accelerator, "backward", trainers.backward
+            ),
+            "pytorch_lightning.trainer.trainer": lambda one: around(
+                one.Trainer, "fit", trainers.fit
+            ),
             "transformers.trainer": lambda one: around(one.Trainer, "train", trainers.train),
             "lightning.pytorch.trainer.trainer": lambda one: around(
                 one.Trainer, "fit", trainers.fit
@@ -91,6 +117,9 @@ class Trainers:
 
     def train(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Surrounds the training of Transformers' Trainer."""
+        is_placed = trainer.is_model_parallel or hasattr(trainer.model, "hf_device_map")
+        if trainer.args.device.type == "cuda" and not is_placed:
+            self._widen(sys.modules["torch"].cuda.device_count())
         if not self._is_due(trainer.callback_handler.callbacks, trainer):
             return train(trainer, *args, **kwargs)
         from atoll.trainers.huggingface import AtollCallback
@@ -100,15 +129,31 @@ class Trainers:
 
     def fit(self, fit: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Surrounds the training of Lightning's Trainer. Its tuner's trials stay local."""
-        is_trial = sys._getframe(2).f_globals["__name__"].startswith("lightning.pytorch.tuner")
+        caller = sys._getframe(2).f_globals["__name__"]
+        is_trial = caller.startswith(("lightning.pytorch.tuner", "pytorch_lightning.tuner"))
         if not is_trial and self._is_due(trainer.callbacks, trainer):
-            from lightning.pytorch.callbacks import Checkpoint
-
             from atoll.trainers.lightning import AtollCallback
 
-            others = sum(not isinstance(one, Checkpoint) for one in trainer.callbacks)
+            others = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)
             trainer.callbacks.insert(others, self._made(AtollCallback))
         return fit(trainer, *args, **kwargs)
+
+    def backward(self, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Surrounds Accelerate's backward pass. A script with its line may warm up before it."""
+        if not (self.has_joined or "atoll.trainers.accelerate" in sys.modules):
+            refuse(_WITHOUT_LINE)
+        return backward(*args, **kwargs)
+
+    def count_devices(self, check: Callable[..., None], *args: Any, **counts: int) -> None:
+        """Surrounds Lightning's comparison of its devices with the processes."""
+        self._widen(counts.get("num_devices", 1))
+        check(*args, **counts)
+
+    def _widen(self, devices: int) -> None:
+        """Asks for a process on each device, unless the user or the command has chosen a number."""
+        is_own = os.getsid(0) == os.getpid() and "ATOLL_SHARDS" not in os.environ
+        if devices > 1 and is_own and not self.has_joined:
+            refuse(f"{WIDER}{devices}")
 
     def _is_due(self, callbacks: list[object], trainer: object) -> bool:
         has_callback = any(

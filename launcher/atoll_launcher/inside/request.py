@@ -6,7 +6,7 @@ import ast
 import json
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -24,6 +24,14 @@ METHODS = (
 NOTE = "atoll notes: "
 """Begins a line that the launcher shows as its own, once for all its islands."""
 
+WIDER = "the trainer uses several devices, so its island starts again with --nproc-per-node "
+"""Begins the line with which an island's only process asks for one on each of its devices."""
+
+HANDOVER = "_ATOLL_HANDOVER"
+"""Names the folder through which a command hands over its training."""
+SOCKET, MARK = "socket", "mark"
+"""Its files. A process that has the hooks maps the second into its memory."""
+
 VARIABLE = "_ATOLL_CALLBACK"
 _STARTUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 
@@ -38,8 +46,23 @@ class CallbackRequest:
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Returns what to add to a process's environment `env`."""
-        paths = os.pathsep.join(filter(None, (_STARTUP, env.get("PYTHONPATH"))))
+        others = [one for one in env.get("PYTHONPATH", "").split(os.pathsep) if one != _STARTUP]
+        paths = os.pathsep.join([_STARTUP, *others * any(others)])
         return {"PYTHONPATH": paths, VARIABLE: json.dumps(asdict(self))}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Launch:
+    """The processes that a command would start. In `words`, `${local_rank}` stands for each one's
+    rank on its machine. `processes` is None for a single one without a launcher."""
+
+    words: Sequence[str]
+    env: Mapping[str, str]
+    folder: str
+    processes: int | None = None
+    nodes: int = 1
+    node: int | None = None
+    master: str = ""
 
 
 def request_in(env: Mapping[str, str]) -> CallbackRequest:

@@ -33,6 +33,9 @@ def _run_module(name: str, arguments: Sequence[str]) -> None:
 def _llamafactory(command: str, arguments: list[str]) -> None:
     if os.environ.get("USE_V1", "").lower() in ("1", "y", "true"):
         sys.exit("USE_V1 trains without Transformers' Trainer, so it cannot join a job; unset it")
+    if os.environ.get("OPTIM_TORCH", "1").lower() in ("1", "y", "true"):  # As for its torchrun.
+        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+        os.environ.setdefault("TORCH_NCCL_AVOID_RECORD_STREAMS", "1")
     _run_module("llamafactory.launcher", arguments)
 
 

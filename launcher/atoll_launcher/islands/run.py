@@ -10,7 +10,7 @@ import re
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,20 +22,22 @@ from atoll.system.machine import usable_cores
 from atoll_launcher import exit_codes
 from atoll_launcher.diagnosis import fixed_ports
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.inside.request import CallbackRequest
+from atoll_launcher.inside.request import CallbackRequest, Launch
 from atoll_launcher.islands.multinode.node_links import NodePlan
 from atoll_launcher.islands.processes.exits import Exit
 from atoll_launcher.islands.reporting.advice import advice_for
 from atoll_launcher.islands.resuming import known_checkpoints, runs, stored
 from atoll_launcher.islands.resuming.continuing import Invocation, Move
-from atoll_launcher.islands.running.job import Job
+from atoll_launcher.islands.running.job import Job, TooFewProcesses
 from atoll_launcher.islands.running.worker_pools import add_workers
 from atoll_launcher.islands.starting import preflight
 from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
 from atoll_launcher.islands.starting.job_plan import JobPlan
+from atoll_launcher.islands.starting.own_command import OwnCommand, options_of
 from atoll_launcher.islands.starting.patience import Patience
 from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.machine.accelerator_shares import AcceleratorRequest, AcceleratorShares
+from atoll_launcher.machine.bootstrap import PROGRAM
 from atoll_launcher.machine.own_address import (
     address_for_joiners,
     address_for_new_coordinator,
@@ -67,6 +69,16 @@ class RunRequest:
     """The elastic workers of each island."""
     is_new: bool = False
     end_file: Path | None = None
+    settings_with: Callable[[Mapping[str, object]], AllSettings] | None = None
+    """Reads the settings again, with options that the command implies."""
+    launch: Launch | None = None
+    """What the command has handed over."""
+    typed: RunSettings | None = None
+    """The settings before the command implied any."""
+
+    def implying(self, options: Mapping[str, object]) -> RunRequest:
+        settings = self.settings if self.settings_with is None else self.settings_with(options)
+        return replace(self, settings=settings, typed=self.typed or self.settings.run.value)
 
 
 def run(request: RunRequest) -> int:
@@ -80,6 +92,19 @@ def run(request: RunRequest) -> int:
         print(f"atoll: warning: {warning}", file=sys.stderr)
     preflight.check_environment(os.environ)
     preflight.check_accelerators(request.settings.run.value.accelerators, os.environ)
+    if not preflight.hands_over(request.script, request.arguments, request.is_module, settings):
+        return _run_islands(request)[0]
+    words = preflight.program_of(request.script, request.arguments, request.is_module)
+    with contextlib.closing(OwnCommand(words, settings)) as command:
+        launch = command.launch()
+        request = replace(request.implying(options_of(launch, settings)), launch=launch)
+        code, is_finished = _run_islands(request)
+        return command.finish() if is_finished and not code else code
+
+
+def _run_islands(request: RunRequest) -> tuple[int, bool]:
+    """Returns the exit code, and whether the training is complete."""
+    settings = request.settings.run.value
     _command(request)
     warn_of_loopback(
         {
@@ -89,10 +114,7 @@ def run(request: RunRequest) -> int:
     )
     if request.join is None and (url := request.settings.session.value.checkpoint_url):
         running_jobs.check_not_saving_in(url)
-    _check_ports(settings, request.join is None)
-    fixed_ports.check_free(
-        request.settings.session.value, fixed_ports.ports_needed(request.settings)
-    )
+    _check_ports(request)
     if settings.nnodes > 1 and _is_of_pool(request):
         raise LauncherError(
             "the machines of one island share a certificate, which a pool's token cannot give; "
@@ -108,8 +130,13 @@ def run(request: RunRequest) -> int:
     status = None if request.join is None else _first_status(request.join, access, patience)
     events = EventsFile(settings.events) if settings.events else None
     try:
-        running = _run(request, settings, access, events, status)
-        outcome, failure, is_shown, last_lines = asyncio.run(running)
+        try:
+            ended = asyncio.run(_run(request, access, events, status))
+        except TooFewProcesses as wanted:
+            request = request.implying({"nproc_per_node": wanted.count})
+            _check_ports(request)
+            ended = asyncio.run(_run(request, access, events, status))
+        outcome, failure, is_shown, last_lines, is_finished = ended
     finally:
         if events is not None:
             events.close()
@@ -125,11 +152,20 @@ def run(request: RunRequest) -> int:
         )
     if not outcome.code:
         stored.show(last_lines)
-    return outcome.code
+    return outcome.code, is_finished
 
 
 def _command(request: RunRequest) -> tuple[str, ...]:
+    if request.launch is not None:
+        program, *words = request.launch.words
+        return tuple(words) if program == sys.executable else (PROGRAM, program, *words)
     return preflight.command_of(request.script, request.arguments, is_module=request.is_module)
+
+
+def _environment(request: RunRequest) -> Mapping[str, str]:
+    """The launcher's own variables stay, since it may have added some after the handover."""
+    own = {name: value for name, value in os.environ.items() if name.startswith("ATOLL_")}
+    return os.environ if request.launch is None else {**own, **request.launch.env}
 
 
 def _is_of_pool(request: RunRequest) -> bool:
@@ -200,7 +236,8 @@ def check_exposure(settings: AllSettings, *, trusted: bool) -> None:
         )
 
 
-def _check_ports(settings: RunSettings, hosts: bool) -> None:
+def _check_ports(request: RunRequest) -> None:
+    settings, hosts = request.settings.run.value, request.join is None
     if settings.nnodes > 1 and settings.node_rank == 0:
         check_port("0.0.0.0", settings.master_port, "--master-port", is_fixed=True)
     if hosts:
@@ -214,18 +251,19 @@ def _check_ports(settings: RunSettings, hosts: bool) -> None:
             )
         for port in range(settings.metrics_port, settings.metrics_port + count):
             check_port("127.0.0.1", port, "--metrics-port")
+    ports = fixed_ports.ports_needed(request.settings)
+    fixed_ports.check_free(request.settings.session.value, ports)
 
 
 async def _run(
     request: RunRequest,
-    settings: RunSettings,
     access: Access,
     events: EventsFile | None,
     status: pb.StatusReply | None,
-) -> tuple[Finish, Exit | None, bool, list[str]]:
-    """Returns the outcome, the failure to show, whether its output was displayed, and the lines
-    about what is stored."""
-    session = request.settings.session.value
+) -> tuple[Finish, Exit | None, bool, list[str], bool]:
+    """Returns the outcome, the failure to show, whether its output was displayed, the lines about
+    what is stored, and whether the training is complete."""
+    settings, session = request.settings.run.value, request.settings.session.value
     async with contextlib.AsyncExitStack() as stack:
         name = _job_name(request, status)
         own: runs.Run | None = None
@@ -247,7 +285,7 @@ async def _run(
             processes=settings.nproc_per_node,
             each=settings.accelerators,
         )
-        shares = AcceleratorShares(accelerators, os.environ)
+        shares = AcceleratorShares(accelerators, _environment(request))
         plan = _make_plan(request, settings, access, contact, log_dir, shares)
         plan = await _with_fixed_ports(plan, request.settings, contact)
         operator = None if settings.authority is None else settings.authority / "operator"
@@ -294,14 +332,16 @@ async def _run(
     shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
     is_barred = job.ending.is_revoked and not left.standing.has_result
     advice = [] if is_barred else left.advice(_invocation(request, access), plan.move())
-    return outcome, failure, display.shows_output, [*advice, shortfall, left.line]
+    return outcome, failure, display.shows_output, [*advice, shortfall, left.line], is_finished
 
 
 def _job_name(request: RunRequest, status: pb.StatusReply | None) -> str:
     """Raises LauncherError if the coordinator runs another job than the one that is named."""
     wanted = request.settings.run.value.job
     if status is None:
-        return wanted or preflight.job_name(request.script + ".py" * request.is_module)
+        return wanted or preflight.job_name(
+            request.script + ".py" * request.is_module, request.arguments
+        )
     if wanted is not None and wanted != status.job:
         raise LauncherError(
             f"the coordinator at {request.join} runs job '{status.job}', not '{wanted}'; "
@@ -315,7 +355,8 @@ def _wanted(
     request: RunRequest, job: str, access: Access, status: pb.StatusReply | None
 ) -> runs.Wanted:
     """Options that only display, restart or connect do not make another command."""
-    run, url = request.settings.run.value, request.settings.session.value.checkpoint_url
+    run = request.typed or request.settings.run.value
+    url = request.settings.session.value.checkpoint_url
     script = request.script, request.arguments, request.is_module
     layout = run.islands, run.nproc_per_node, request.workers, run.node_rank
     return runs.Wanted(
@@ -493,7 +534,7 @@ def _make_plan(
             job=contact.name,
             metrics_port=base + first + index * shards if base > 0 else base,
             log_dir=log_dir,
-            threads=threads_of(settings, os.environ),
+            threads=threads_of(settings, _environment(request)),
             shards=settings.nproc_per_node,
             accelerators=shares.by_island[index] if shares.by_island else None,
             nodes=settings.nnodes,
@@ -522,6 +563,8 @@ def _make_plan(
             **running_jobs.host_variables(contact.address),
             **({"ATOLL_INSECURE": "1"} if settings.insecure else {}),
         },
+        env=None if request.launch is None else _environment(request),
+        folder=None if request.launch is None else request.launch.folder,
         callback=CallbackRequest(
             is_wanted=not settings.no_callback,
             method=settings.method,

@@ -10,6 +10,8 @@ import signal
 import sys
 
 PR_SET_PDEATHSIG = 1
+PROGRAM = "--program"
+"""Precedes a command that is not for this Python."""
 
 
 def main() -> None:
@@ -20,6 +22,8 @@ def main() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if os.getppid() != launcher:
         sys.exit(1)  # The launcher died before prctl took effect.
+    if sys.argv[2] == PROGRAM:
+        os.execvp(sys.argv[3], sys.argv[3:])
     os.execv(sys.executable, [sys.executable, *sys.argv[2:]])
 
 

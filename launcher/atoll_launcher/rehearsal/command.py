@@ -88,7 +88,8 @@ def rehearse(
     time_s, rate = _parse_time(time_), _parse_link(link)
     _check_outputs(report, log_dir)
     gpus = machine.count_gpus(os.environ)
-    source = None if script is None or module else Path(script).read_text(errors="replace")
+    is_file = script is not None and not module and not preflight.is_program(script)
+    source = Path(script or "").read_text(errors="replace") if is_file else None
     request = Request(
         script=script,
         arguments=words[script is not None :],

@@ -23,6 +23,7 @@ from pathlib import Path
 from atoll.control.monitoring.phrases import span
 from atoll.system.rates import format_max_rate
 from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.islands.starting.preflight import is_program
 from atoll_launcher.operating import orders
 from atoll_launcher.rehearsal import losses, outage, timing
 from atoll_launcher.rehearsal.compile_cache import compile_cache
@@ -256,6 +257,8 @@ class Conductor:
         assert request.script is not None
         path = Path(request.script).resolve()
         script = ["-m", request.script] if request.is_module else [str(mirror.of(path))]
+        if is_program(request.script) and not (request.is_module or path.exists()):
+            script = [request.script]
         arguments = map(mirror.of_argument, request.arguments)
         self._take.run([*options, *request.layout, *script, *arguments])
 

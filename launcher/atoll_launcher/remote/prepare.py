@@ -16,7 +16,6 @@ from atoll.control.trust.authority import Authority, fingerprint
 from atoll.control.trust.clocks import TOLERANCE_S
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
-from atoll_launcher.inside.tools import TOOLS
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.request import CoordinatorTable, MachineTable, UpRequest
 from atoll_launcher.remote.unfinished import job_folder
@@ -78,9 +77,8 @@ async def check_hosts(request: UpRequest, *, is_continued: bool = False) -> list
     Raises a LauncherError that lists all problems and their remedies. A run that `is_continued`
     goes on without some hosts that are down, which are returned.
     """
-    script = "" if request.job.script in TOOLS else request.job.script
     checks: list[tuple[str, MachineTable, str]] = [("coordinator", request.coordinator, "")]
-    checks += [(name, host, script) for name, host in request.hosts.items()]
+    checks += [(name, host, request.job.script) for name, host in request.hosts.items()]
     require_ssh(request)
     results = await asyncio.gather(*(_check_host(*args) for args in checks))
     of_hosts = dict(zip(request.hosts, results[1:], strict=True))

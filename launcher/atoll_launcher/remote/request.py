@@ -93,7 +93,7 @@ class JobTable:
     """The [job] table."""
 
     name: str = setting("job", "Name of the job.", check=lambda text: check_name("job", text))
-    script: str = setting("", "The script, as a path on every host.", check=_check_not_empty)
+    script: str = setting("", "The script or program, on every host.", check=_check_not_empty)
     module: str = setting("", "A module to run in place of a script, as with python -m.")
     args: str = setting("", "Its arguments, as in a shell.", check=_check_shell_words)
     copy: str = setting(

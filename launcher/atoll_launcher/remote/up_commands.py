@@ -56,8 +56,10 @@ def ssh_try(place: MachineTable) -> str:
 
 
 def check(place: MachineTable, script: str) -> tuple[str, ...]:
-    """Returns the command that prints a host's atoll version and checks that `script` exists."""
-    program = f"import os.path, sys; {CHECK}; sys.exit(0 if os.path.isfile({script!r}) else 7)"
+    """Returns the command that prints a host's atoll version and looks for `script`."""
+    path = "os.pathsep.join([*os.get_exec_path(), os.path.dirname(sys.executable)])"
+    is_there = f"os.path.isfile({script!r}) or shutil.which({script!r}, path={path})"
+    program = f"import os, shutil, sys; {CHECK}; sys.exit(0 if {is_there} else 7)"
     return on_machine(place, [place.interpreter, "-c", program if script else CHECK])
 
 

@@ -18,14 +18,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import Checkpoint, GradientAccumulationScheduler
-from lightning.pytorch.loops.fetchers import _DataFetcher, _DataLoaderIterDataFetcher
 
 from atoll.data.ranks import DataRank
 from atoll.errors import MisuseError
 from atoll.trainers.attributes import is_of_script
 from atoll.trainers.kept_state import KeptState, Part, Values
+from atoll.trainers.lightning_classes import Callback, DataFetcher, classes
 from atoll.trainers.lightning_state import TrainerParts
 from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenizer, reseed
 from atoll.trainers.overrides import Overrides
@@ -341,7 +339,7 @@ class AtollCallback(Callback):
         """Calls the hooks that come after this callback's. The batch is gone."""
         trainer, module = self._trainer, self._trainer.lightning_module
         for one in [*trainer.callbacks[trainer.callbacks.index(self) + 1 :], module]:
-            has_state = one is module or isinstance(one, Checkpoint) or one.state_dict()
+            has_state = one is module or one in trainer.checkpoint_callbacks or one.state_dict()
             if not (has_state or is_of_script(one.on_train_batch_end)):
                 continue
             owners = () if one is module else (trainer, module)
@@ -416,7 +414,7 @@ class AtollCallback(Callback):
         return torch.stack(losses).sum() if is_scaled else torch.stack(losses).mean()
 
 
-class _Fetcher(_DataFetcher):
+class _Fetcher(DataFetcher):
     """Gives Lightning the batches of one epoch after another, without reading ahead."""
 
     def __init__(self, epoch_batches: Callable[[], Iterator[Any]]) -> None:
@@ -483,9 +481,10 @@ def _data_of(trainer: Any) -> TrainerData | str:
         return "the trainer combines several loaders"
     if trainer.reload_dataloaders_every_n_epochs:
         return "the trainer reloads its loader"
-    if isinstance(loop._data_fetcher, _DataLoaderIterDataFetcher):
+    if isinstance(loop._data_fetcher, classes("loops.fetchers:_DataLoaderIterDataFetcher")):
         return "training_step takes dataloader_iter"
-    if any(isinstance(one, GradientAccumulationScheduler) for one in trainer.callbacks):
+    schedulers = classes("callbacks:GradientAccumulationScheduler")
+    if any(isinstance(one, schedulers) for one in trainer.callbacks):
         return "GradientAccumulationScheduler changes the size of a step"
     ranks = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
     is_limited = isinstance(trainer.limit_train_batches, int) or trainer.limit_train_batches < 1

@@ -14,14 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
 from torchmetrics import Metric
 
 from atoll.trainers import final_model
 from atoll.trainers.attributes import NAME_IT, declared, is_of_script, switches, undeclared
 from atoll.trainers.former_bests import FormerBests
 from atoll.trainers.kept_state import LOST, KeptState, Part, Values
+from atoll.trainers.lightning_classes import classes
 from atoll.trainers.loaders import gathered
 
 if TYPE_CHECKING:
@@ -57,11 +56,13 @@ class TrainerParts:
         }
         for callback in (one for one in trainer.callbacks if one is not own):
             kind, name = type(callback), kept.name_for(callback)
-            if isinstance(callback, ModelCheckpoint):
+            if isinstance(callback, classes("callbacks:ModelCheckpoint")):
                 self.savers.append(saver := Saver(callback, trainer, rounds, len(self.savers)))
                 kept.parts[name] = Part(saver.read, saver.load, _DECLARE, True, True)
-            elif kind.state_dict is not Callback.state_dict:
-                is_swa = isinstance(callback, StochasticWeightAveraging)
+            elif all(
+                kind.state_dict is not one.state_dict for one in classes("callbacks:Callback")
+            ):
+                is_swa = isinstance(callback, classes("callbacks:StochasticWeightAveraging"))
                 kept.parts[name] = declared(_RunningSwa(callback) if is_swa else callback)
                 self.declared.add(name)
             if hasattr(callback, "_latest_update_step"):  # WeightAveraging saves it in a hook.

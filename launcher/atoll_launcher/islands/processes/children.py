@@ -43,6 +43,7 @@ class ProcessPlan:
     env: Mapping[str, str]
     log: Path
     title: str
+    folder: str | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -102,6 +103,7 @@ class Children:
         self._write_log(
             log, plan.log, f"=== {time.strftime('%Y-%m-%d %H:%M:%S')} {plan.title}\n".encode()
         )
+        command = [w.replace("${local_rank}", plan.env.get("LOCAL_RANK", "0")) for w in command]
         output, child_end = os.pipe()
         try:
             process = subprocess.Popen(
@@ -110,6 +112,7 @@ class Children:
                 stdout=child_end,
                 stderr=child_end,
                 env=dict(plan.env),
+                cwd=plan.folder,
                 start_new_session=True,
             )
         finally:

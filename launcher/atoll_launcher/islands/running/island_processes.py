@@ -86,6 +86,7 @@ class IslandProcesses:
 
     def _launch(self, island: IslandPlan, attempt: int, port: int) -> None:
         for_gateway = self._workers.start(island)
+        env = self._plan.env or os.environ
         processes = [
             ProcessPlan(
                 label=island.label(local),
@@ -95,16 +96,17 @@ class IslandProcesses:
                     **island_environment(
                         island,
                         attempt,
-                        os.environ,
+                        env,
                         self._plan.session_variables,
                         local=local,
                         master_port=port,
                     ),
                     "ATOLL_CHECKPOINT_FOLDER": self._plan.checkpoint_folder,
                     "ATOLL_LAUNCHER_SOCKET": self._saves.name,
-                    **self._plan.callback.variables(os.environ),
+                    **self._plan.callback.variables(env),
                     **for_gateway,
                 },
+                folder=self._plan.folder,
                 log=self._plan.log(island, local),
                 title=f"{island.label(local)}, start {attempt + 1}: {' '.join(self._plan.command)}",
             )

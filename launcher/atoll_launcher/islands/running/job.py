@@ -17,7 +17,7 @@ from typing import Any, assert_never
 
 from atoll.control.pb import control_pb2 as pb
 from atoll.storage.checkpoint.status import END, SAVE
-from atoll_launcher.inside.request import NOTE
+from atoll_launcher.inside.request import NOTE, WIDER
 from atoll_launcher.islands.processes.exits import Exit
 from atoll_launcher.islands.processes.restarts import Restarts
 from atoll_launcher.islands.processes.saves import Saves
@@ -39,6 +39,13 @@ from atoll_launcher.watch.display import Display
 from atoll_launcher.watch.events import EventSink, Kind
 
 HOST = socket.gethostname()
+
+
+class TooFewProcesses(Exception):
+    """A trainer would use `count` devices, and has ended before it joined."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
 
 
 class Job:
@@ -220,7 +227,11 @@ class Job:
         )
 
     def _on_line(self, label: str, text: str) -> None:
-        if not (note := text.partition(NOTE)[2]):
+        if (count := text.partition(WIDER)[2]).isdecimal():
+            if not self._outcome.done():
+                self._announcer.note(WIDER + count)
+                self._outcome.set_exception(TooFewProcesses(int(count)))
+        elif not (note := text.partition(NOTE)[2]):
             self._exits.last_words.line(label, text)
         elif note not in self._noted:
             self._noted.add(note)

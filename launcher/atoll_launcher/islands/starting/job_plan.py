@@ -34,6 +34,9 @@ class JobPlan:
     log_dir: Path
     metrics_port: int
     session_variables: Mapping[str, str]
+    env: Mapping[str, str] | None = None
+    """What a command has prepared for its processes, in place of the launcher's environment."""
+    folder: str | None = None
     callback: CallbackRequest = field(default_factory=CallbackRequest)
     leave_s: float = 30.0
     """Time that islands get to leave after SIGTERM. With 0 they are stopped immediately."""

@@ -13,7 +13,7 @@ import forked
 from atoll.errors import MisuseError
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.inside import hooks, vllm_servers
-from atoll_launcher.inside.request import NOTE, CallbackRequest, parse_method, parse_options
+from atoll_launcher.inside.request import NOTE, WIDER, CallbackRequest, parse_method, parse_options
 from atoll_launcher.islands.starting import preflight
 
 SCRIPT = """
@@ -37,7 +37,7 @@ if sys.argv[1] == "transformers":
     trainer = Trainer(Model(net), arguments, train_dataset=[dict(x=x) for x in inputs])
     steps, callbacks = trainer.train().global_step, trainer.callback_handler.callbacks
 else:
-    import lightning.pytorch as pl
+    pl = __import__(sys.argv[1], fromlist=["Trainer"])
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -74,7 +74,7 @@ def test_a_method_and_its_options_are_read_from_text():
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("library", ["transformers", "lightning"])
+@pytest.mark.parametrize("library", ["transformers", "lightning.pytorch", "pytorch_lightning"])
 def test_an_unchanged_trainer_trains_one_model_on_two_islands(tmp_path, library):
     pytest.importorskip(library)
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -87,6 +87,66 @@ def test_an_unchanged_trainer_trains_one_model_on_two_islands(tmp_path, library)
     first, second = (json.loads((tmp_path / f"island-{n}").read_text()) for n in range(2))
     assert first == second
     assert first[:3] == [8, "DiLoCo", 4]
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_an_island_gets_a_process_for_each_of_lightnings_devices(tmp_path):
+    pytest.importorskip("lightning")
+    script = SCRIPT.replace('accelerator="cpu"', 'accelerator="cpu", devices=2')
+    (tmp_path / "train.py").write_text(script)
+    words = "run --standalone --plain --islands 2 train.py lightning.pytorch"
+    done = forked.run(["-m", "atoll", *words.split()], imported=None, cwd=tmp_path, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count(f"{WIDER}2") == 1
+    first, second = (json.loads((tmp_path / f"island-{n}").read_text()) for n in range(2))
+    assert first == second
+    assert first[0] == 4, "four processes divide two epochs of eight batches"
+
+
+@pytest.mark.parametrize(
+    ("model", "variables", "widens"),
+    [({}, {}, True), ({"hf_device_map": {}}, {}, False), ({}, {"ATOLL_SHARDS": "1"}, False)],
+)
+def test_a_trainer_asks_for_the_gpus_that_it_uses_alone(monkeypatch, model, variables, widens):
+    monkeypatch.setattr(os, "environ", variables)
+    monkeypatch.setattr(os, "getsid", lambda _: os.getpid())
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
+    monkeypatch.setattr(hooks, "_OTHER_WAYS", ())
+    monkeypatch.setattr(hooks, "refuse", (said := []).append)
+    trainer = types.SimpleNamespace(
+        is_model_parallel=False,
+        model=types.SimpleNamespace(**model),
+        args=types.SimpleNamespace(device=torch.device("cuda")),
+        callback_handler=types.SimpleNamespace(callbacks=[MisuseError()]),  # a class of atoll's
+    )
+    hooks.Trainers(CallbackRequest()).train(bool, trainer)
+    assert said == [f"{WIDER}4"] * widens
+
+
+UNJOINED = """
+import torch
+from accelerate import Accelerator
+accelerator, model = Accelerator(cpu=True), torch.nn.Linear(1, 1)
+model, inner = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+accelerator.backward(model(torch.ones(1)))
+inner.step()
+print("stepped")
+"""
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_an_accelerate_script_without_its_line_ends_at_its_first_step(tmp_path):
+    pytest.importorskip("accelerate")
+    (tmp_path / "train.py").write_text(UNJOINED)
+    words = "-m atoll run --standalone --plain train.py"
+    done = forked.run(words.split(), imported=None, cwd=tmp_path, timeout=280)
+    assert done.returncode, done.stdout
+    assert "on_island(accelerator, model, optimizer, loader" in done.stderr
+    assert not re.findall("stepped|starts again", done.stdout)
 
 
 def test_a_script_that_joins_by_itself_is_left_as_it_is(monkeypatch, capsys):
@@ -169,7 +229,6 @@ def test_a_vllm_server_that_refuses_a_restarted_island_is_explained(vllm):
     ("words", "error"),
     [
         ("swift infer lora.yaml", "expected swift sft|pt|rlhf FILE.yaml"),
-        ("axolotl train lora.yaml --launcher=torchrun", "pass --nproc-per-node"),
         ("llamafactory-cli train lora.yaml", "llamafactory is not installed"),
     ],
 )

@@ -1,0 +1,42 @@
+"""Ends a process whose training cannot work on islands, as early as that is known."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn
+
+from atoll.session.exit_hook import EXIT_NO_RESTART
+from atoll_launcher.inside.after_import import around
+
+_MEGATRON = (
+    "Megatron keeps its weights where exchanges cannot reach them. DeepSpeed ZeRO and FSDP2 with "
+    "mixed precision also keep fp32 master weights, and work on islands; DDP with bf16 weights "
+    "would change the result"
+)
+
+
+def refuse(reason: str) -> NoReturn:
+    """Exits with the code that prevents a restart. The script cannot catch that."""
+    print(f"atoll: {reason}", file=sys.stderr, flush=True)
+    os._exit(EXIT_NO_RESTART)
+
+
+def refuse_megatron(env: Mapping[str, str]) -> None:
+    """Refuses if the variables ask Accelerate or LLaMA-Factory for Megatron."""
+    names = ("ACCELERATE_USE_MEGATRON_LM", "USE_MCA")
+    if any(env.get(name, "").lower() in ("1", "y", "true") for name in names):
+        refuse(_MEGATRON)
+
+
+def megatron_hooks(has_joined: Callable[[], bool]) -> dict[str, Callable[[Any], None]]:
+    """Refuses the training loops of Megatron-LM and ms-swift before they build a model."""
+
+    def pretrain(train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return train(*args, **kwargs) if has_joined() else refuse(_MEGATRON)
+
+    return {
+        "megatron.training.training": lambda one: around(one, "pretrain", pretrain),
+        "swift.cli._megatron": lambda _: refuse(_MEGATRON),
+    }

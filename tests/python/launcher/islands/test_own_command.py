@@ -1,0 +1,256 @@
+"""`atoll run` before a command means what the command means alone."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.inside.request import Launch
+from atoll_launcher.islands.starting import own_command, preflight
+from atoll_launcher.machine import accelerators
+from atoll_launcher.settings import RunSettings
+from ports import free_port
+
+BIN = Path(sys.executable).parent
+ENV = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
+ENV["PATH"] = f"{BIN}:{ENV['PATH']}"
+
+# Notes how it was started. Its island's second start, if any, is the one that goes on.
+SCRIPT = """
+import json, os, signal, sys
+island = os.environ.get("ATOLL_ISLAND", "alone")
+if os.environ.get("DIES") == island and os.environ["ATOLL_RESTART"] == "0":
+    os.kill(os.getpid(), signal.SIGKILL)
+if island != "alone" or "JOINS" in os.environ:
+    import atoll
+    atoll.join().close()
+seen = dict(argv=sys.argv[1:], folder=os.getcwd(), env=dict(os.environ))
+with open(f"{os.environ['NOTES']}/{island}.{os.environ.get('RANK', 0)}.json", "w") as file:
+    json.dump(seen, file)
+"""
+
+FSDP = """
+compute_environment: LOCAL_MACHINE
+distributed_type: FSDP
+mixed_precision: bf16
+num_processes: 2
+main_process_port: 0
+fsdp_config: {fsdp_version: 2, fsdp_auto_wrap_policy: SIZE_BASED_WRAP, fsdp_min_num_params: 7}
+"""
+ZERO = """
+compute_environment: LOCAL_MACHINE
+distributed_type: DEEPSPEED
+mixed_precision: bf16
+num_processes: 2
+main_process_port: 0
+deepspeed_config: {zero_stage: 3, gradient_accumulation_steps: 4, offload_optimizer_device: cpu}
+"""
+# These name a place or a run, or are the bookkeeping of a launcher or a shell.
+OWN = ("ATOLL_", "_", "TORCHELASTIC_", "MASTER_", "ROLE_", "GROUP_", "PYTHON", "GRPC_", "SHLVL")
+
+
+@pytest.fixture
+def site(tmp_path):
+    for name, text in {"train.py": SCRIPT, "fsdp.yaml": FSDP, "zero.yaml": ZERO}.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "hosts").write_text("localhost slots=2\n")
+    return tmp_path
+
+
+def run(site, command, *options, **variables):
+    """Runs the command alone, or with `options` under atoll."""
+    words = [str(BIN / "atoll"), "run", "--plain", *options] if options else []
+    return subprocess.run(
+        [*words, *command.split()],
+        cwd=site,
+        env=ENV | {"NOTES": str(site)} | variables,
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=250,
+    )
+
+
+def notes(site, island):
+    return [json.loads(path.read_text()) for path in sorted(site.glob(f"{island}.*.json"))]
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("command", "count"),
+    [
+        ("torchrun --standalone --nproc_per_node 2 train.py --lr 1", 2),
+        *(
+            pytest.param(*case, marks=pytest.mark.full)
+            for case in (
+                ("python -m torch.distributed.launch --standalone --nproc-per-node 2 train.py", 2),
+                ("torchrun --standalone --no-python env A=b python -m train", 1),
+                ("accelerate launch --config_file fsdp.yaml train.py --lr 1", 2),
+                ("accelerate launch --config_file zero.yaml -m train", 2),
+                ("accelerate launch --mixed_precision bf16 train.py", 1),
+                ("deepspeed -H hosts --no_ssh --node_rank 0 --master_addr 127.0.0.1 train.py", 2),
+            )
+        ),
+    ],
+)
+def test_each_process_starts_as_it_would_alone(site, command, count):
+    if not shutil.which(command.split()[0], path=BIN) or "zero" in command:
+        pytest.importorskip("deepspeed" if "zero" in command else command.split()[0])
+    alone = run(site, command)
+    assert alone.returncode == 0, alone.stdout
+    done = run(site, command, "--standalone", "--islands=2")
+    assert done.returncode == 0, done.stdout
+    assert len(notes(site, "alone")) == count
+    for island in ("island-0", "island-1"):
+        for wanted, got in zip(notes(site, "alone"), notes(site, island), strict=True):
+            assert (got["argv"], got["folder"]) == (wanted["argv"], wanted["folder"])
+            names = [name for name in wanted["env"] if not name.startswith(OWN)]
+            assert {n: got["env"].get(n) for n in names} == {n: wanted["env"][n] for n in names}
+
+
+@pytest.mark.processes
+def test_a_shell_script_runs_once_around_the_job_and_its_restarts(site):
+    (site / "job.sh").write_text(
+        "set -e; echo before >> steps; mkdir sub; cd sub; export RATE=3\n"
+        "torchrun --nproc-per-node 1 ../train.py\n"
+        "ls ../*.json | wc -l >> ../steps\n"
+    )
+    done = run(site, "bash job.sh", "--standalone", "--islands=2", DIES="island-1")
+    assert done.returncode == 0, done.stdout
+    assert (site / "steps").read_text().split() == ["before", "2"]
+    (seen,) = notes(site, "island-1")
+    assert seen["folder"] == str(site / "sub")
+    assert [seen["env"][name] for name in ("RATE", "ATOLL_RESTART", "ATOLL_JOB")] == [
+        "3",
+        "1",
+        "job",
+    ]
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("script", "code", "said"),
+    [
+        ("python train.py; echo after", 0, "after"),
+        ("python train.py; torchrun --standalone --no-python echo evaluated", 0, "evaluated"),
+        ("python train.py; python train.py", 5, "trains a second time"),
+        ("torchrun --no-python false; echo after", 5, "exit code 1"),
+        ("PYTHONPATH=. python -c 'import torch, time; time.sleep(200)'", 2, "outside the job"),
+        ("torchrun --nnodes 1:4 train.py", 2, "pass --nnodes 4"),
+        ("USE_MCA=1 torchrun train.py", 2, "keep fp32 master weights"),
+        ("true", 2, "has ended without starting a training"),
+    ],
+)
+def test_a_command_ends_with_its_result_or_the_cause(site, script, code, said):
+    (site / "job.sh").write_text(script)
+    done = run(site, "sh job.sh", "--standalone", "--max-restarts=0", JOINS="1")
+    assert (done.returncode, said in done.stdout) == (code, True), done.stdout
+    assert code == 0 or "after" not in done.stdout.splitlines()
+
+
+@pytest.mark.processes
+def test_a_signal_before_the_handover_leaves_no_process(site):
+    words = [BIN / "atoll", "run", "--standalone", "sh", "-c", "sleep 200 & echo $!; wait"]
+    with subprocess.Popen(words, cwd=site, env=ENV, stdout=subprocess.PIPE) as launcher:
+        launcher.stdout.readline()
+        launcher.send_signal(signal.SIGTERM)
+        assert launcher.stdout.read() == b"", "the pipe ends with the last process that has it"
+        assert launcher.wait() == 143
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_torchruns_nodes_become_one_island(site):
+    address, port = f"127.0.0.1:{free_port()}", free_port()
+    words = [BIN / "atoll", "coordinator", "--listen", address]
+    torchrun = f"torchrun --nnodes 2 --master_addr 127.0.0.1 --master_port {port} --node_rank"
+    with subprocess.Popen(words, cwd=site, env=ENV) as coordinator:
+        try:
+            first = [BIN / "atoll", "run", "--join", address, *torchrun.split(), "0", "train.py"]
+            with subprocess.Popen(first, cwd=site, env=ENV | {"NOTES": str(site)}) as node:
+                done = run(site, f"{torchrun} 1 train.py", "--join", address)
+                assert (done.returncode, node.wait(100)) == (0, 0), done.stdout
+        finally:
+            coordinator.kill()
+    seen = [one["env"] for one in notes(site, "island-*")]
+    assert [(one["RANK"], one["WORLD_SIZE"]) for one in seen] == [("0", "2"), ("1", "2")]
+
+
+@pytest.fixture
+def eight_gpus(monkeypatch):
+    devices = [accelerators.Accelerator(id=str(n), name=f"GPU-{n}") for n in range(8)]
+    monkeypatch.setattr(accelerators, "_nvidia_devices", lambda: devices)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+
+
+COUNTS = """
+import os, types
+from atoll_launcher.inside.handover import Handover
+from atoll_launcher.inside.request import HANDOVER, Launch
+count = len(os.environ["CUDA_VISIBLE_DEVICES"].split(","))
+launch = Launch(words=["train.py"], env=dict(os.environ), folder=".", processes=count)
+Handover(os.environ[HANDOVER])._wait_for(launch)
+"""
+
+
+@pytest.mark.parametrize(
+    ("named", "islands", "options"),
+    [
+        (None, 2, {"nproc_per_node": 4}),
+        ("5,6", 1, {"nproc_per_node": 2, "accelerators": 2}),
+    ],
+)
+def test_a_command_counts_the_gpus_of_one_island(eight_gpus, named, islands, options):
+    words = ["env", f"CUDA_VISIBLE_DEVICES={named}"] * bool(named) + [sys.executable, "-c", COUNTS]
+    command = own_command.OwnCommand(words, settings := RunSettings(islands=islands))
+    try:
+        launch = command.launch()
+        assert own_command.options_of(launch, settings) == options
+        assert launch.env.get("CUDA_VISIBLE_DEVICES") == named
+        assert command.finish() == 0
+    finally:
+        command.close()
+
+
+def test_machines_without_ranks_are_refused():
+    launch = Launch(words=[], env={}, folder=".", processes=8, nodes=2, master="head")
+    with pytest.raises(LauncherError, match="--node-rank"):
+        own_command.options_of(launch, RunSettings())
+    given = RunSettings(nnodes=2, master_addr="head")
+    assert own_command.options_of(launch, given) == {"nproc_per_node": 8}
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("train.py x", "train.py x"),
+        ("./python_script x", "./python_script x"),
+        ("sh x", "sh x"),  # A file in this folder comes first.
+        ("python train.py x", "train.py x"),
+        ("python -m train x", "-m train x"),
+        ("python -m torch.distributed.run train.py", None),
+        ("python -O train.py", None),
+        ("./shell_script x", None),
+        ("torchrun train.py", None),
+        (f"{BIN}/torchrun train.py", None),
+    ],
+)
+def test_only_programs_are_run_before_the_job(site, monkeypatch, command, words):
+    monkeypatch.chdir(site)
+    monkeypatch.setenv("PATH", ENV["PATH"])
+    (site / "sh").touch()
+    for name, program in (("python_script", "/usr/bin/env python3"), ("shell_script", "/bin/sh")):
+        (site / name).write_text(f"#!{program}\n")
+        (site / name).chmod(0o755)
+    script, *arguments = command.split()
+    assert preflight.hands_over(script, arguments, False, RunSettings()) == (words is None)
+    assert not words or " ".join(preflight.command_of(script, arguments, is_module=False)) == words
