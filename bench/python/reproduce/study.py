@@ -148,6 +148,7 @@ def preload(*, pretrained: bool) -> None:
     """Lets the islands start from a process that has imported the large modules."""
     multiprocessing.set_start_method("forkserver")
     modules = ["atoll.session.session", "torch._dynamo", "torch.distributed.fsdp"]
+    modules.append("pytorch_optimizer")  # It is skipped if it is not installed.
     multiprocessing.set_forkserver_preload(modules + ["transformers.modeling_utils"] * pretrained)
 
 

@@ -15,7 +15,7 @@ if DEVICE == "cpu":  # The rest does not depend on the device.
     CASES += [full("fsdp", 3), ("fsdp1", 2), ("by_rank", 2), ("masters", 2)]
 
 
-@pytest.mark.sampled("fsdp1-2")
+@pytest.mark.sampled("fsdp1-2" if DEVICE == "cpu" else "fsdp-2")
 @pytest.mark.processes
 @pytest.mark.parametrize(("how", "groups"), CASES)
 def test_evaluations_and_a_resume_change_no_bit(how, groups, tmp_path, monkeypatch):

@@ -2,12 +2,16 @@
 
 import argparse
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 
 import forked
+from variants import full
 
 HERE = Path(__file__).resolve().parent
 STAND_IN = [] if torch.cuda.is_available() else [HERE.parents[1] / "strict_cuda.py"]
@@ -21,34 +25,14 @@ def run(*words):
     return forked.run([*STAND_IN, *words], imported=imported, timeout=240)
 
 
-@pytest.mark.sampled(
-    "refused_pinning",
-    "foreign_threads",
-    "copies_share_a_stream",
-    "process_groups",
-    "fused_after_a_resume",
-    "cuda_graphs",
-    "no_compiler",
-    "steps_without_a_wait",
-    "a_device_that_is_behind",
-)
+QUICK = ["refused_pinning", "foreign_threads", "copies_share_a_stream", "process_groups"]
+QUICK += ["fused_after_a_resume"]
+if STAND_IN:
+    QUICK += ["cuda_graphs", "no_compiler", "steps_without_a_wait", "a_device_that_is_behind"]
+
+
 @pytest.mark.parametrize(
-    "name",
-    [
-        "refused_pinning",
-        "foreign_threads",
-        "copies_share_a_stream",
-        "process_groups",
-        "threads_of_a_job",
-        "large_activations",
-        "pairs",
-        "fused_after_a_resume",
-        *(
-            ["cuda_graphs", "no_compiler", "steps_without_a_wait", "a_device_that_is_behind"]
-            if STAND_IN
-            else []
-        ),
-    ],
+    "name", [*QUICK, *map(full, ("threads_of_a_job", "large_activations", "pairs"))]
 )
 def test_scenario(name):
     done = run(HERE / "device_scenarios.py", name)
@@ -64,6 +48,25 @@ def test_the_stand_in_is_strict(name, message):
     done = run(HERE / "device_scenarios.py", name)
     assert done.returncode == 1
     assert message in done.stderr
+
+
+@pytest.mark.skipif(not STAND_IN, reason="a real accelerator runs the suite")
+def test_the_suite_for_an_accelerator_can_be_collected():
+    """Its files choose other cases where torch sees one."""
+    code = "import sys, pytest, torch; torch.cuda.is_available = lambda: True; "
+    code += "sys.exit(pytest.main(sys.argv[1:]))"
+    words = [f"@{HERE / 'gpu_suite.txt'}", "--collect-only", "-q", "--numprocesses=0"]
+    done = subprocess.run(
+        [sys.executable, "-c", code, *words, "-p", "no:cacheprovider"],
+        cwd=HERE.parents[3],
+        env=os.environ | {"GPU_TESTS": "1"},
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert done.returncode == 0, done.stdout[-3000:]
+    assert "test_scenario[pairs]" in done.stdout
+    assert "test_scenario[no_compiler]" not in done.stdout
 
 
 COSTS = ("device", "up", "down", "waits", "launches")
