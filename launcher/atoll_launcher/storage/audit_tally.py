@@ -8,6 +8,7 @@ from atoll.data.auditor import RoundAudit, SampleAudit
 from atoll.data.extent import Extent
 from atoll.data.journal import SAMPLED, Entry
 from atoll.data.journal_merge import MergedJournals
+from atoll.data.shards.audit import UNFINISHED
 
 MAX_PROBLEMS = 20
 
@@ -65,12 +66,18 @@ class Tally:
         if len(self._sizes - {(0,)}) > 1 and not extent.by_site:
             return "not checked, because the data set has changed"
         passes = 0 if extent.by_site else extent.passes
-        for problem in self._samples.problems(passes=passes, left=extent.left):
-            self._report(problem)
+        problems = [*self._samples.problems(passes=passes, left=extent.left)]
+        # A shard that the job has skipped by the user's choice is no problem.
+        skipped = [one for one in problems if one.endswith(UNFINISHED)][: extent.unread_shards]
+        for problem in problems:
+            if problem not in skipped:
+                self._report(problem)
         lost = f"none lost in the complete passes ({extent.passes})"
-        if extent.by_site:
+        if extent.by_site and not extent.unread:
             if first := next(self._samples.problems(passes=extent.passes, left=0), ""):
                 lost = f"some were too few for a step, or their site was away ({first})"
+        elif extent.unread:
+            lost = f"left out {extent.unread}"
         elif extent.used:
             lost = "none lost"
             if self._used != extent.used:

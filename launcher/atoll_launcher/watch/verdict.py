@@ -41,6 +41,8 @@ class LocalVerdict:
     hanging: frozenset[str] = frozenset()
     divergence: str = ""
     """Describes the rise of the loss, if it has ruined the model."""
+    left_out: str = ""
+    """Says which data the job has not trained on."""
 
 
 def localize_verdict(
@@ -84,6 +86,7 @@ def localize_verdict(
         is_training=verdict.stage == "training",
         hanging=frozenset(hanging_islands(verdict)),
         divergence=fill_times(next(divergences, ""), now_s),
+        left_out=next((one.text for one in verdict.findings if one.kind == "left_out"), ""),
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from atoll.data import ledger as ledgers
 from atoll.data.shards import ledger as shard_ledgers
+from atoll.data.shards.position import StreamPosition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,6 +17,8 @@ class Extent:
     Attributes:
         used: The samples of a map-style data set that the job counts as used.
         by_site: Whether sites have data of their own. A pass then skips those that are away.
+        unread_shards: The shards whose rest the job has left out, because no island could read it.
+        unread_samples: An estimate of the samples in those rests, or 0.
     """
 
     samples: int = 0
@@ -24,6 +27,15 @@ class Extent:
     left: int = 0
     used: int = 0
     by_site: bool = False
+    unread_shards: int = 0
+    unread_samples: int = 0
+
+    @property
+    def unread(self) -> str:
+        """Says what the job has left out because it could not be read, or returns ""."""
+        shards = f"{self.unread_shards:,} shard{'s' * (self.unread_shards > 1)}"
+        samples = f"about {self.unread_samples:,} samples, " * bool(self.unread_samples)
+        return f"{samples}the rest of {shards} that no island could read" * bool(self.unread_shards)
 
 
 def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedger]) -> Extent:
@@ -31,7 +43,10 @@ def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedge
     by_site = ledger.roster is not None and not ledger.roster.is_uniform
     if plans := [source.plan for source in sources if source.plan is not None]:
         step = max(plan.batch_size * plan.accumulate * plan.processes for plan in plans)
+        shards, samples = map(sum, zip(*map(shard_ledgers.left_out, sources), strict=True))
         return Extent(
+            unread_shards=shards,
+            unread_samples=samples,
             shards=[plan.shards for plan in plans],
             passes=min(map(shard_ledgers.epoch, sources)),
             left=step * max(1, len(ledger.shares)) - 1,
@@ -46,3 +61,19 @@ def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedge
         used=ledgers.used(ledger),
         by_site=by_site,
     )
+
+
+def left_out(ledger: ledgers.Ledger, stream: StreamPosition) -> str:
+    """Says which data the job is leaving out, or returns ""."""
+    parts = [extent_of(ledger, stream.sources).unread]
+    if stream.is_uneven:
+        parts.append("the last batches of the processes whose streams are longer than the others")
+    sites = ledger.roster.sites if ledger.roster else ()
+    names = [site.data.name for site in sites]
+    for at, site in enumerate(sites):
+        # Data that its island has replaced under the same name is no loss.
+        if not site.counts and names.count(site.data.name) == 1:
+            left = 0 if site.data.streams else ledgers.left_at(ledger, at)
+            count = f"{left:,}" if left else "the unused"
+            parts.append(f"{count} samples of {site.data.name} in an epoch while it was away")
+    return ", and ".join(filter(None, parts))

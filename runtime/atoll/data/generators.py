@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import random
 import types
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -56,15 +57,20 @@ def seeded(seed: int) -> Iterator[None]:
 
 def generators_of(data: object) -> Iterator[Any]:
     """Yields the generators in an object's attributes, and those that its functions refer to."""
+    found = (one for one in reachable(data) if isinstance(one, KINDS))
+    return (one for one in found if not isinstance(one, random.SystemRandom))
+
+
+def reachable(data: object, enters: Callable[[Any], bool] = lambda _: True) -> Iterator[Any]:
+    """Yields an object, its attributes and what its functions refer to, nearest first."""
     waiting = deque([data])
     seen: dict[int, object] = {}
     while waiting and len(seen) < _MAX_OBJECTS:
-        if id(one := waiting.popleft()) not in seen:
+        if id(one := waiting.popleft()) not in seen and enters(one):
             seen[id(one)] = one
+            yield one
             if not isinstance(one, KINDS):
                 waiting.extend(itertools.islice(_parts_of(one), _MAX_ITEMS))
-            elif not isinstance(one, random.SystemRandom):
-                yield one
 
 
 def _parts_of(one: Any) -> Iterator[Any]:
@@ -72,7 +78,10 @@ def _parts_of(one: Any) -> Iterator[Any]:
         yield from list(itertools.islice(one.values() if type(one) is dict else one, _MAX_ITEMS))
     elif isinstance(one, types.MethodType):
         yield from (one.__self__, one.__func__)
+    elif isinstance(one, functools.partial):
+        yield from (one.func, *one.args, *one.keywords.values())
     elif isinstance(one, types.FunctionType):
+        yield from one.__defaults__ or ()
         for cell in one.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable has no value yet.
                 yield cell.cell_contents

@@ -21,10 +21,11 @@ import xxhash
 
 from atoll.data.content import Content, Summary, encode
 from atoll.data.generators import Saved, generators_of, seeded
+from atoll.data.shards.stream import Adapted
 
 if TYPE_CHECKING:
     from atoll.data.order import Integers
-    from atoll.data.shards.source import Shards
+    from atoll.data.shards.stream import Shards
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ _READS = 3
 """An augmentation of any probability then looks like content in less than 1 of 10,000 probes."""
 _STORED_SAMPLES = 2048
 """Samples that need only be looked up are read once, and more of them."""
-_STREAM_SAMPLES = 8
+STREAM_SAMPLES = 8
 _MAX_FIELDS = 8
 _MAX_NUMBERS = 4096
 """A larger array is read with a stride."""
@@ -41,9 +42,9 @@ _MAX_NUMBERS = 4096
 _WEIGHTS = np.sin(np.arange(1.0, _MAX_NUMBERS + 1) ** 2)
 
 
-def content_of(dataset: Any, order: Integers | None = None) -> Content:
+def content_of(dataset: Any, order: Integers | None = None, *, is_brief: bool = False) -> Content:
     """Summarizes a map-style data set, or its samples in `order`. One that has a `fingerprint` is
-    not read."""
+    not read. A brief summary may have fields that differ on every read."""
     if getattr(dataset, "fingerprint", "") or not (
         count := len(dataset if order is None else order)
     ):
@@ -57,9 +58,9 @@ def content_of(dataset: Any, order: Integers | None = None) -> Content:
             items = get_items(some) if callable(get_items) else [dataset[index] for index in some]
             yield from items if isinstance(items, list) else [items]
 
-    fields = _stable_fields(dataset, lambda: read(_SAMPLES), _READS, seeds=True)
-    if count > _SAMPLES and _is_stored(dataset):
-        fields |= {f"{name}#all": one for name, one in _summaries(read(_STORED_SAMPLES)).items()}
+    fields = _stable_fields(dataset, lambda: read(_SAMPLES), 1 if is_brief else _READS, seeds=True)
+    if count > _SAMPLES and not is_brief and _is_stored(dataset):
+        fields |= {f"{name}#all": one for name, one in summaries_of(read(_STORED_SAMPLES)).items()}
     return encode(fields)
 
 
@@ -77,6 +78,8 @@ def content_of_stream(sources: Sequence[Shards]) -> Content:
 
 
 def _stream_fields(source: Shards) -> dict[str, Summary]:
+    if isinstance(source, Adapted) and source.fields is not None:
+        return dict(source.fields)
     first, second = source.open(0, 0), source.open(0, 0)
     if first is second and isinstance(first, Iterator):
         return {}  # Reading would use its samples up.
@@ -86,7 +89,7 @@ def _stream_fields(source: Shards) -> dict[str, Summary]:
 
     def read() -> list[Any]:
         shard = shards.pop()
-        samples = list(itertools.islice(shard, _STREAM_SAMPLES))
+        samples = list(itertools.islice(shard, STREAM_SAMPLES))
         if remembers:
             shard.load_state_dict(copy.deepcopy(state))
         return samples
@@ -101,13 +104,13 @@ def _stable_fields(
     """Returns the fields that several reads agree on. With `seeds`, data that draws from the global
     generators draws the same numbers in every read."""
     before, own = Saved(), Saved(generators_of(data))
-    results = [_summaries(read())]
+    results = [summaries_of(read())]
     draws = before.have_drawn
     if draws and seeds:
         results.clear()
     while len(results) < reads:
         with seeded(0) if draws and seeds else contextlib.nullcontext():
-            results.append(_summaries(read()))
+            results.append(summaries_of(read()))
     if draws:
         before.restore()
     own.restore()
@@ -151,7 +154,7 @@ class _Field:
         return self._hash.hexdigest()[:12], float(f"{self._total:.7g}"), float(f"{norm:.7g}")
 
 
-def _summaries(samples: Iterable[Any]) -> dict[str, Summary]:
+def summaries_of(samples: Iterable[Any]) -> dict[str, Summary]:
     fields: defaultdict[str, _Field] = defaultdict(_Field)
     for sample in samples:
         for name, value in _leaves(sample, "sample"):

@@ -10,17 +10,24 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from atoll.data.agreement import Gather, first_value
+from atoll.data import ledger as ledgers
+from atoll.data.agreement import Gather, Topic, first_value
 from atoll.data.content import Content, difference
-from atoll.data.sites.roster import other_data_message
+from atoll.data.shards import ledger as shard_ledgers
+from atoll.data.sites.roster import Claim, other_data_message
 from atoll.errors import MismatchError
 
 if TYPE_CHECKING:
     from atoll.data.ledger import Ledger
     from atoll.data.shards.position import StreamPosition
-    from atoll.data.shards.source import Shards
+    from atoll.data.shards.stream import Shards
 
 logger = logging.getLogger(__name__)
+
+REDRAWN = (
+    "%s has other values than in the job's earlier epochs. That is right if the script draws its "
+    "data anew for each epoch; islands do not compare their data from now on"
+)
 
 
 class DescribedMethod(Protocol):
@@ -41,20 +48,17 @@ class SameData:
         self._gather, self._of_oldest = gather, of_oldest
         self._data: object = None
         self._contents: list[Content] = []
+        self._has_changed = False
 
-    def read(self, data: object, sources: Sequence[Shards] | None) -> Content:
+    def read(
+        self, data: object, sources: Sequence[Shards] | None, *, warns: bool = True
+    ) -> Content:
         """Returns the content that the island's first process sees. `sources` are a stream's."""
-        from atoll.data.probing import content_of, content_of_stream
-        from atoll.data.samplers import Ordered, SampledBatches
-
         if data is not self._data:
-            if isinstance(data, Ordered | SampledBatches):
-                own = data.content()
-            else:
-                own = content_of(data) if sources is None else content_of_stream(sources)
+            own = _content_of(data, sources)
             self._data, first = data, first_value(own, self._gather)
             self._contents.append(first)
-            if field := difference(own, first):
+            if warns and (field := difference(own, first)):
                 logger.warning(
                     "%s has other values here than in this island's first process, so each uses "
                     "only a part of its data; give all processes the whole data set",
@@ -62,24 +66,76 @@ class SameData:
                 )
         return self._contents[-1]
 
+    def look_again(self, data: object, sources: Sequence[Shards] | None) -> None:
+        """Forgets the content of data that the script has changed since it was read, as by drawing
+        its samples anew for an epoch. A restarted script may then have any."""
+        if data is self._data and has_changed(self._contents[-1], data, sources, self._gather):
+            self._contents[-1], self._has_changed = "", True
+
+    def is_redrawn(self, method: DescribedMethod, claim: Claim, *, may_be: bool) -> bool:
+        """Returns whether a site's script has changed its data. If it `may_be`, so has a restarted
+        one that begins a later pass with other content."""
+        sites = method.ledger.roster.sites if method.ledger.roster else ()
+        known = next((one.data.content for one in sites if one.data.name == claim.name), "")
+        field = difference(claim.content, known) if may_be and is_between_passes(method) else ""
+        if field := first_value(field, self._gather):
+            logger.warning(REDRAWN, field)
+        return self._has_changed or bool(field)
+
     @contextlib.contextmanager
-    def checking(self, method: DescribedMethod, *, refuses: bool) -> Iterator[None]:
+    def checking(
+        self, method: DescribedMethod, *, refuses: bool, may_be_redrawn: bool = False
+    ) -> Iterator[None]:
         """Surrounds opening the ledger on the data last read.
 
         Other content raises MismatchError if `refuses` is set, and is logged otherwise. A run that
         is given in rounds promises no whole pass, and often has random data on purpose.
+        `may_be_redrawn` says that the script has had its turn since the last pass.
         """
         is_new = method.ledger.plan is None and not method.stream.is_open
         if is_new:
             method.describe_data(self._contents[-1])
+        may_be_redrawn = may_be_redrawn and is_between_passes(method)
         yield
         theirs = self._of_oldest() if is_new else None
         of_job = method.ledger.content if theirs is None else theirs
         fields = [difference(content, of_job) for content in self._contents]
-        if all(fields):
+        if all(fields) and may_be_redrawn:
+            logger.warning(REDRAWN, fields[-1])
+        elif all(fields):
             message = other_data_message("the job", f"{fields[-1]} has other values")
             if refuses:
                 raise MismatchError(message)
             logger.warning("%s", message)
         # Once a script has gone on to other data, a joiner may begin with either.
-        method.describe_data("" if fields[-1] and not all(fields) else of_job)
+        has_changed = self._has_changed or (fields[-1] and (may_be_redrawn or not all(fields)))
+        method.describe_data("" if has_changed else of_job)
+
+
+def is_between_passes(method: DescribedMethod) -> bool:
+    """Returns whether a pass is over, and no sample of the next has been used."""
+    if method.stream.is_open:
+        return method.stream.epoch > 0 and all(map(shard_ledgers.at_start, method.stream.sources))
+    return method.ledger.epoch > 0 and ledgers.at_start(method.ledger)
+
+
+def has_changed(
+    content: Content, data: object, sources: Sequence[Shards] | None, gather: Gather
+) -> bool:
+    """Returns whether the island's first process sees other content in its data by now."""
+    if not content:
+        return False
+    return bool(
+        gather(Topic.FIRST, bool(difference(_content_of(data, sources, is_brief=True), content)))[0]
+    )
+
+
+def _content_of(
+    data: object, sources: Sequence[Shards] | None, *, is_brief: bool = False
+) -> Content:
+    from atoll.data.probing import content_of, content_of_stream
+    from atoll.data.samplers import Ordered, SampledBatches
+
+    if isinstance(data, Ordered | SampledBatches):
+        return data.content(is_brief=is_brief)
+    return content_of(data, is_brief=is_brief) if sources is None else content_of_stream(sources)

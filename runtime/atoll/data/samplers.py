@@ -26,12 +26,13 @@ from atoll.data import content as contents
 from atoll.data.generators import KINDS, seeded
 from atoll.data.order import order_of
 from atoll.data.probing import content_of, content_of_stream
-from atoll.data.shards.source import Shards
+from atoll.data.shards.stream import Shards
 from atoll.errors import MisuseError
 from atoll.model.stateful import seed_generator
 
 if TYPE_CHECKING:
     from atoll.data.order import Integers
+    from atoll.data.ranks import DataRank
 
 logger = logging.getLogger(__name__)
 
@@ -102,12 +103,14 @@ class Ordered:
     def __getitem__(self, index: int) -> Any:
         return self._dataset[index]
 
-    def content(self) -> contents.Content:
-        if self._passes is None:
-            return content_of(self._dataset)
-        order = self._passes.first
+    def content(self, *, is_brief: bool = False) -> contents.Content:
+        order = None if self._passes is None else self._passes.first
         # A sampler may give each island other samples of one data set with a fingerprint.
-        return content_of(self._dataset, order) or content_of(order)
+        return content_of(self._dataset, order, is_brief=is_brief) or self.order_content()
+
+    def order_content(self) -> contents.Content:
+        """Summarizes the sampler's first pass."""
+        return "" if self._passes is None else content_of(self._passes.first)
 
     def sample_order(self, positions: Integers, *, seed: int, epoch: int) -> Integers:
         """Implements `SampleOrder`. Raises MisuseError if the sampler's length has changed."""
@@ -183,11 +186,15 @@ class SampledBatches(Shards):
         """Returns the batch that a sample of this stream stands for."""
         return samples[0].value if self._options else self._load(samples[0].value)
 
-    def content(self) -> contents.Content:
+    def order_content(self) -> contents.Content:
+        """Summarizes the sampler's first pass."""
+        return content_of(self._passes.first, is_brief=True)
+
+    def content(self, *, is_brief: bool = False) -> contents.Content:
         """Summarizes the first batches or, if augmentation changes all of them, the data set."""
         first = Shards(lambda _: (Batch(self._load(one)) for one in self._passes.first), 1)
         content = content_of_stream([first])
-        return content or (content_of(self._dataset) if self._is_batched else "")
+        return content or (content_of(self._dataset, is_brief=is_brief) if self._is_batched else "")
 
     def _load(self, indices: Any) -> Any:
         if not self._is_batched:
@@ -262,6 +269,27 @@ def has_one_length(sampler: Any) -> bool:
             if _draw(twin, 0, epoch, lambda one: len([*itertools.islice(one, length)])) < length:
                 return False
     return True
+
+
+def for_one_process(sampler: Any, part: DataRank) -> Any:
+    """Undoes a DistributedSampler that divides the data among this island's processes, also inside
+    a BatchSampler."""
+    if type(sampler) is torch_data.BatchSampler:
+        inner = for_one_process(sampler.sampler, part)
+        if inner is sampler.sampler:
+            return sampler
+        return torch_data.BatchSampler(inner, sampler.batch_size, sampler.drop_last)
+    if getattr(sampler, "num_replicas", None) != part.count:
+        return sampler
+    if hasattr(
+        getattr(sampler, "dataset", None), "_sampler"
+    ):  # Lightning's wrapper around the user's sampler
+        return sampler.dataset._sampler
+    # A subclass with its own order divides by rank in its own way.
+    if type(sampler).__iter__.__module__.startswith(("torch.", "torchdata.")):
+        plain = torch_data.RandomSampler if sampler.shuffle else torch_data.SequentialSampler
+        return plain(sampler.dataset)
+    return sampler
 
 
 def shuffles_all(sampler: Any) -> bool:

@@ -22,8 +22,8 @@ from atoll.data.content import difference
 from atoll.data.loading import Loader
 from atoll.data.peer_plans import fetch_content, fetch_plan, fetch_stream_plans
 from atoll.data.plan import Plan
-from atoll.data.ranks import DataRank, check_data_ranks, data_rank_of
-from atoll.data.same_data import SameData
+from atoll.data.ranks import WHOLE, DataRank, check_data_ranks, data_rank_of
+from atoll.data.same_data import SameData, has_changed
 from atoll.data.shards.batches import StreamSource, check_plans
 from atoll.data.shards.calls import Collate, StreamCalls, StreamSession, check_options, plans_of
 from atoll.data.shards.plan import ShardPlan
@@ -31,12 +31,14 @@ from atoll.data.shards.source import Shards, sources_of
 from atoll.data.sites.batches import SiteBatches, SiteSession, Steering
 from atoll.data.sites.private import Private, options_of
 from atoll.data.sites.roster import Claim
+from atoll.data.sources.reading import Reading
 from atoll.session.script_loops import package_of_caller
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
+    from atoll.data.sources.loops import LoopSource
     from atoll.session.comeback import Comeback
     from atoll.session.draws import Draws
     from atoll.session.progress import AttachedMethod, Progress
@@ -161,7 +163,8 @@ class DataCalls:
         self._has_left = False
         self._ended = _Loop(Limits(), {})
         self._loops = 0
-        self._sampled: tuple[object, DataRequest, dict[str, Any]] | None = None
+        self._source: LoopSource | None = None
+        self._looked_at: Limits | None = None
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
         """Returns the iterator for one call. Raises MisuseError."""
@@ -173,14 +176,12 @@ class DataCalls:
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
-        request, earlier = self._with_sampler(request), self._session.progress.earlier
+        source, earlier = self._source_of(method, request, part), self._session.progress.earlier
         if earlier.epochs and request.limits.epochs:
             left = max(0, request.limits.epochs - earlier.epochs)
             request = replace(request, limits=replace(request.limits, epochs=left))
-        arguments, run = self._plan(method, request, part)
-        steering = _steering_of(request.private)
-        plan, package = dict(arguments), package_of_caller()
-        arguments |= {**asdict(request.limits), "private": (steering.kind, steering.options)}
+        plan, run = self._plan(method, request, source, part)
+        steering, package = _steering_of(request.private), package_of_caller()
 
         def begin() -> Iterator[Any]:
             if self._session.wind_down.has_halted:
@@ -190,8 +191,14 @@ class DataCalls:
             return self._session.wind_down.until_halted(checked())
 
         def checked() -> Generator[Any, None, None]:
+            nonlocal plan, run
             check_data_ranks(part, self._cursor.gather)
-            check_arguments(arguments, self._cursor.gather)
+            if steering.content is None:  # A trainer has compared its loaders.
+                source.compare(self._cursor.gather, is_strict=self._has_to_divide(request))
+            if source.own:
+                plan, run = self._plan(method, request, source, WHOLE)
+            more = {**asdict(request.limits), "private": (steering.kind, steering.options)}
+            check_arguments(plan | more, self._cursor.gather)
             _Loop(request.limits, plan).check_after(self._ended)
             limits = self._cursor.limits(request.limits)
             script, is_pass = self._session.script, request.limits == Limits()
@@ -214,7 +221,7 @@ class DataCalls:
             began, progress = method.steps_taken, self._session.progress
             progress.is_at_limit = False
             if self._session.training.is_over:
-                self._pass_through(method, request.dataset, steering)
+                self._pass_through(method, source.changes["dataset"], steering)
                 return
             yield from run(steering, limits)
             progress.is_at_limit = not self._has_left
@@ -246,28 +253,26 @@ class DataCalls:
         """Stops reading streams."""
         self._streams.close()
 
-    def _with_sampler(self, request: DataRequest) -> DataRequest:
-        """Puts a `sampler` or a `batch_sampler` of the loader's options into the data."""
-        options = dict(request.loader)
-        sampler, batches = options.pop("sampler", None), options.pop("batch_sampler", None)
-        if (sampler is None) == (batches is None) or sources_of(request.dataset) is not None:
-            return request  # `Loader` refuses both.
-        from atoll.data.samplers import sampled
+    def _source_of(
+        self, method: AttachedMethod, request: DataRequest, part: DataRank
+    ) -> LoopSource:
+        """Returns what the job divides of a call's data, such as its sampler's passes."""
+        from atoll.data.sources.loops import LoopSource
 
-        # A sampler may remember its passes, so the loop of each must find the same object.
-        key = (id(request.dataset), id(sampler), id(batches), request.batch_size, request.collate)
-        if self._sampled is None or self._sampled[0] != key:
-            changes = sampled(
-                request.dataset,
-                sampler,
-                batches,
-                batch_size=request.batch_size,
-                drop_last=request.drop_last,
-                collate=request.collate,
-                options={"num_workers": request.num_workers, **options},
-            )
-            self._sampled = key, request, changes
-        return replace(request, **self._sampled[2])
+        reading = Reading(
+            part=part,
+            counts_passes=request.limits.counts_passes,
+            is_released=method.stream.is_released,
+            is_indexed=part.count == 1 and bool(method.ledger.plan) and not method.stream.is_open,
+        )
+        if self._source is None or not self._source.serves(request, reading):
+            self._source = LoopSource(request, reading)
+        return self._source
+
+    def _has_to_divide(self, request: DataRequest) -> bool:
+        """Returns whether a loop promises whole passes of data that several processes read."""
+        has_others = len(self._session.view.members) > 1 and not request.private
+        return request.limits.counts_passes and (has_others or self._session.shards > 1)
 
     def _pass_through(self, method: AttachedMethod, data: object, steering: Steering) -> None:
         """Stands in for a loop of a training that is over. Raises MismatchError."""
@@ -292,11 +297,12 @@ class DataCalls:
             )
 
     def _plan(
-        self, method: AttachedMethod, request: DataRequest, part: DataRank
-    ) -> tuple[dict[str, object], Callable[[Steering, Limits], Iterator[Any]]]:
+        self, method: AttachedMethod, request: DataRequest, given: LoopSource, part: DataRank
+    ) -> tuple[dict[str, object], Callable[..., Iterator[Any]]]:
         """Returns the arguments that the island's processes must agree on, and a function that
         creates the iterator."""
-        data, collate = request.dataset, request.collate
+        request, own = replace(request, **given.changes), given.own
+        data, collate, is_pass = request.dataset, request.collate, request.limits == Limits()
         # A plan describes an island of full size, so that it is the same on all islands.
         size = relative_size(self._session.peer_id)
         processes, remainder = divmod(part.count, size)
@@ -319,9 +325,17 @@ class DataCalls:
         stream = sources_of(data)
         if stream is not None:
             check_options(request.num_workers, request.loader)
-            plans = plans_of(ShardPlan(shards=1, batch_size=request.batch_size, **common), *stream)
-            make = partial(self._streams.source, data, stream[0], plans, part, method, collate)
-            run = partial(self._iterate, method, make, plan, data, stream[0])
+            base = ShardPlan(
+                shards=1,
+                batch_size=request.batch_size,
+                fingerprint=f"divided among {own.processes} processes" if own else "",
+                width=int(not method.stream.is_released),
+                skips=self._session.settings.skip_unreadable,
+                **common,
+            )
+            plans = plans_of(base, *stream)
+            make = partial(self._streams.source, data, stream[0], plans, part, method, collate, own)
+            run = partial(self._iterate, method, make, plan, data, stream[0], is_pass=is_pass)
             return {"the stream, or arguments of session.batches": plans}, run
         if method.stream.is_open:
             raise errors.MisuseError(
@@ -346,7 +360,9 @@ class DataCalls:
             leave=self._leave,
             compare=partial(self._compare_with_oldest, fetch_plan, check_plan),
         )
-        run = partial(self._iterate, method, lambda: source, source.plan, data, None)
+        run = partial(
+            self._iterate, method, lambda: source, source.plan, data, None, is_pass=is_pass
+        )
         return arguments_of(source.plan), run
 
     def _iterate(
@@ -358,17 +374,25 @@ class DataCalls:
         streams: Sequence[Shards] | None,
         steering: Steering,
         limits: Limits,
+        *,
+        is_pass: bool,
     ) -> Iterator[Any]:
-        """Returns the iterator for shared data, or the one for a job with a roster."""
+        """Returns the iterator for shared data, or the one for a job with a roster. `is_pass` says
+        that the script asks for one pass at a time, so that it may draw its data anew for each."""
+        gather = self._cursor.gather
+        if limits != self._looked_at and not self._streams.is_reading:
+            self._same.look_again(data, streams)
+        self._looked_at, source = limits, make_source()
         if steering.content is None:
-            content = self._same.read(data, streams)
+            is_own = isinstance(source, StreamSource) and source.own is not None
+            content = self._same.read(data, streams, warns=not is_own)
         else:
-            content = first_value(steering.content, self._cursor.gather)
-        source = make_source()
+            content = first_value(steering.content, gather)
         if adapted := getattr(method, "adapted", None):  # Replicas cut the data into steps.
             source = adapted(source)
         if steering.kind == "shared" and not steering.marks_rounds and not method.ledger.roster:
-            checking = partial(self._same.checking, method, refuses=limits.rounds is None)
+            refuses = limits.rounds is None
+            checking = partial(self._same.checking, method, refuses=refuses, may_be_redrawn=is_pass)
             return iterate(source, limits, checking)
         claim = Claim(
             name=steering.options.name or self._session.island,
@@ -378,7 +402,12 @@ class DataCalls:
             content=content,
             has_weight=steering.options.weight is not None,
         )
-        return self._sites.iterate(method, source, claim, steering, limits)
+        if self._same.is_redrawn(method, claim, may_be=is_pass or steering.marks_rounds):
+            claim = replace(claim, content="", is_redrawn=True)
+        # A trainer's one call spans all passes. Its stream cannot be read beside the job's reader.
+        watched = content if steering.marks_rounds and not streams else ""
+        changed = partial(has_changed, watched, data, None, gather)
+        return self._sites.iterate(method, source, claim, steering, limits, changed)
 
     def _content_of_oldest(self) -> str | None:
         oldest = self._session.view.members[0].id

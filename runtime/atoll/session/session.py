@@ -16,7 +16,7 @@ from atoll.control.membership.messages import CAN_REGROUP, MAX_NOTICE
 from atoll.control.trust.exposure import is_loopback
 from atoll.data import ledger as ledgers
 from atoll.data.batches import Limits
-from atoll.data.extent import extent_of
+from atoll.data.extent import extent_of, left_out
 from atoll.data.journal import Entry, Restart, append, by_job_clock, files_in
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
@@ -240,7 +240,7 @@ class Session(Lifetime):
         Args:
             dataset: A map-style data set or a stream, the same on all islands unless `private`.
                 Its content is compared, or its `fingerprint` attribute if it has one. A stream is
-                an `atoll.Shards`, an `atoll.ShardMixture` or a Hugging Face `IterableDataset`.
+                an `atoll.Shards`, an `atoll.ShardMixture` or any `IterableDataset`.
             batch_size: The maximum number of samples in one batch of one process.
             rounds: Stop when the job has completed this many rounds.
             epochs: Stop when the job has completed this many passes.
@@ -256,9 +256,9 @@ class Session(Lifetime):
                 pipeline parallelism require. By default every process gets different samples.
             collate: Defaults to torch's `default_collate`.
             num_workers: The number of DataLoader workers that prefetch. Samples that were
-                prefetched but never yielded do not count as used. Not supported for streams.
+                prefetched but never yielded do not count as used. Not for `atoll.Shards`.
             loader: Further DataLoader arguments, such as `pin_memory`, `sampler` or
-                `batch_sampler`. Not supported for streams.
+                `batch_sampler`. A stream takes only those of its workers.
             private: The data is this site's own, and its length and batch size may differ from the
                 others'. Pass it on all islands; an `atoll.Private` gives options.
 
@@ -394,6 +394,7 @@ class Session(Lifetime):
             epoch=epoch,
             rounds_due=0 if self._method is None else self._method.rounds_due,
             part_done=getattr(self._method, "part_done", 0.0),
+            left_out=left_out(self._method.ledger, self._method.stream) if self._method else "",
         )
         if healed:
             self._reporter.notice("healed", healed)

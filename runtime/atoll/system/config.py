@@ -544,6 +544,11 @@ class SessionSettings:
     new_data: bool = setting(
         False, "A resumed job may replace its data by other data, which counts as unread."
     )
+    skip_unreadable: bool = setting(
+        False,
+        "The job leaves out the rest of a stream's shard that no island can read, and says how "
+        "much. Otherwise such a shard ends it.",
+    )
     own_inner: bool = setting(
         False,
         "This site trains with its script's optimizer, learning rate and schedule, also where "

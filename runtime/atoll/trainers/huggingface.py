@@ -524,7 +524,11 @@ def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
         part = DataRank(index=loader.rank, count=loader.world_size)  # A sequence's parts share one.
     seed = args.seed if args.data_seed is None else args.data_seed
     return prompts_of(trainer, loader, part, seed) or data_of(
-        loader, part, accumulate=args.gradient_accumulation_steps, seed=seed
+        loader,
+        part,
+        accumulate=args.gradient_accumulation_steps,
+        seed=seed,
+        counts_passes=args.max_steps <= 0,
     )
 
 

@@ -494,4 +494,5 @@ def _data_of(trainer: Any) -> TrainerData | str:
         accumulate=trainer.accumulate_grad_batches,
         seed=torch.initial_seed(),
         most_batches=int(loop._combined_loader.limits[0]) if is_limited else None,
+        counts_passes=trainer.max_steps < 0 or trainer.max_epochs not in (None, -1),
     )

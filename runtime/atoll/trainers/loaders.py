@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -26,15 +26,19 @@ from atoll.data.samplers import (
     Batch,
     Ordered,
     SampledBatches,
+    for_one_process,
     has_one_length,
     samplers_of,
     set_epoch,
     shuffles_all,
 )
-from atoll.data.shards.source import Shards, shards_of
+from atoll.data.shards.source import Shards, sources_of, stream_of
+from atoll.data.shards.stream import Adapted
+from atoll.data.sources import mosaic
+from atoll.data.sources.by_process import own_batches
+from atoll.data.sources.loops import announce
+from atoll.data.sources.reading import WORKER_OPTIONS, Reading
 from atoll.model.export.description import export_with, has_companions
-
-_WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context", "timeout")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,6 +53,8 @@ class TrainerData:
     """The script's map-style data set, if there is one."""
     ungrouped: Any = None
     """Takes the place of `dataset` in a job of an older release, which cut a sampler's batches."""
+    released: Callable[[], TrainerData] | None = None
+    """Describes the loader for a job that 0.5 or an earlier release has begun with a stream."""
     repeats: int = 1
     """The trainer gets each batch this many times."""
     stride: int = 1
@@ -56,13 +62,22 @@ class TrainerData:
 
 
 def data_of(
-    loader: Any, part: DataRank, *, accumulate: int, seed: int, most_batches: int | None = None
+    loader: Any,
+    part: DataRank,
+    *,
+    accumulate: int,
+    seed: int,
+    most_batches: int | None = None,
+    counts_passes: bool = True,
+    is_released: bool = False,
 ) -> TrainerData:
     """Describes a loader, as its trainer has prepared it for the process `part`.
 
     Args:
         accumulate: The batches of an optimizer step.
         most_batches: Limits a pass to so many batches of each process of one island.
+        counts_passes: Whether the run may end with a pass, and not only after its steps.
+        is_released: Whether 0.5 or an earlier release has begun the job.
     """
     # Accelerate's loaders read one batch ahead, and communicate.
     plain = getattr(loader, "base_dataloader", loader)
@@ -73,14 +88,36 @@ def data_of(
     )
     if is_plain:
         splits = any(getattr(one, "split_batches", 0) for one in (loader, plain.batch_sampler))
-        data = _taken_apart(plain, part, most_batches, splits=splits)
+        reading = Reading(
+            part=part,
+            counts_passes=counts_passes,
+            sets_epoch=plain is not loader,
+            is_released=is_released,
+        )
+        data = _taken_apart(plain, reading, most_batches, splits=splits)
     summaries = gathered(None if data is None else data.content)
-    if data is None or any(
-        one is None or contents.difference(one, summaries[0]) for one in summaries
-    ):
-        data = _as_batches(plain, most_batches, is_plain=is_plain)
+    is_own = None in summaries or any(contents.difference(one, summaries[0]) for one in summaries)
+    if data is not None and sources_of(data.dataset) and not (None in summaries or is_released):
+        is_sharded = type(plain.dataset).__name__ == "IterableDatasetShard"
+        if is_sharded and (is_own or not data.content):
+            data = None  # Accelerate keeps a part of what each process reads.
+        elif is_own or not data.content:
+            data = _by_process(data)
+        announce(data and data.dataset, is_strict=False, is_quiet=bool(part.index))
+    elif is_own:
+        data = None
+    data = data or _as_batches(plain, most_batches, is_plain=is_plain)
     arguments = {**data.arguments, "accumulate": accumulate, "seed": gathered(seed)[0] % (1 << 31)}
-    return replace(data, arguments=arguments)
+    again = functools.partial(
+        data_of,
+        loader,
+        part,
+        accumulate=accumulate,
+        seed=seed,
+        most_batches=most_batches,
+        is_released=True,
+    )
+    return replace(data, arguments=arguments, released=again)
 
 
 def whole_batches(stream: Shards, length: int = 0) -> TrainerData:
@@ -146,15 +183,40 @@ def _as_batches(loader: Any, most: int | None, *, is_plain: bool) -> TrainerData
 
 
 def _options_of(loader: Any) -> dict[str, Any]:
-    names = (*_WORKER_OPTIONS, "persistent_workers") if loader.num_workers else ()
+    names = (*WORKER_OPTIONS, "persistent_workers") if loader.num_workers else ()
     pins = loader.pin_memory and torch.cuda.is_available()
     return {name: getattr(loader, name) for name in names} | ({"pin_memory": True} if pins else {})
 
 
-def _taken_apart(
-    loader: Any, part: DataRank, most: int | None, *, splits: bool
+def _of_stream(
+    loader: Any, dataset: Any, arguments: Mapping[str, Any], reading: Reading
 ) -> TrainerData | None:
-    batches, dataset = loader.batch_sampler, loader.dataset
+    options = {name: getattr(loader, name) for name in WORKER_OPTIONS if loader.num_workers}
+    stream = stream_of(dataset, replace(reading, workers=loader.num_workers, options=options))
+    sources, _ = sources_of(stream) or ((), ())
+    is_steady = not any(isinstance(one, Adapted) and one.obstacle for one in sources)
+    content = content_of_stream(sources) if is_steady else ""
+    length = len(dataset) if hasattr(dataset, "__len__") else 0
+    data = TrainerData(dataset=stream, content=content, arguments=arguments, length=length)
+    return data if content or not reading.is_released else None
+
+
+def _by_process(data: TrainerData) -> TrainerData:
+    """Describes a stream that gives each process other samples."""
+    given = data.arguments
+    size, drop_last = given["batch_size"], given["drop_last"]
+    stream, load = own_batches(data.dataset, size, drop_last=drop_last, collate=given["collate"])
+    own = whole_batches(stream, data.length // size if drop_last else -(-data.length // size))
+    content = "" if stream.obstacle else own.content
+    return replace(own, content=content, arguments={**own.arguments, "collate": load})
+
+
+def _taken_apart(
+    loader: Any, reading: Reading, most: int | None, *, splits: bool
+) -> TrainerData | None:
+    batches, dataset, part = loader.batch_sampler, loader.dataset, reading.part
+    if type(dataset).__name__ == "IterableDatasetShard":
+        dataset = dataset.dataset
     if type(batches).__name__ == "BatchSamplerShard":
         batches = batches.batch_sampler
     if type(batches).__name__ != "BatchSampler":
@@ -162,19 +224,15 @@ def _taken_apart(
     size = batches.batch_size // (part.count if splits else 1)
     arguments = {"batch_size": size, "drop_last": batches.drop_last, "data_parallel": part}
     arguments["collate"] = _Collate(loader)
-    workers = {name: getattr(loader, name) for name in _WORKER_OPTIONS if loader.num_workers}
-    if isinstance(dataset, torch_data.IterableDataset):
-        if type(dataset).__name__ == "IterableDatasetShard":
-            dataset = loader.dataset.dataset
-        stream = shards_of(dataset) if hasattr(dataset, "num_shards") else None
-        stream = stream or Shards(lambda _: _Samples(dataset, loader.num_workers, workers), 1)
-        content = "" if most else content_of_stream([stream])
-        length = len(dataset) if hasattr(dataset, "__len__") else 0
-        data = TrainerData(dataset=stream, content=content, arguments=arguments, length=length)
-        return data if content else None
+    is_mosaic = mosaic.is_known(dataset) and not (most or reading.is_released)
+    if isinstance(dataset, torch_data.IterableDataset) and not is_mosaic:
+        return None if most else _of_stream(loader, dataset, arguments, reading)
     arguments["num_workers"] = loader.num_workers
     arguments["loader"] = _options_of(loader)
-    sampler = _for_one_process(batches.sampler, part)
+    if is_mosaic:
+        dataset = mosaic.Indexed(dataset)
+        return TrainerData(dataset=dataset, content=content_of(dataset), arguments=arguments)
+    sampler = for_one_process(batches.sampler, part)
     if not has_one_length(sampler):
         return None
     length = min(len(sampler), most * size * part.count if most else len(sampler))
@@ -192,17 +250,6 @@ def _taken_apart(
     )
 
 
-def _for_one_process(sampler: Any, part: DataRank) -> Any:
-    """Undoes a DistributedSampler that divides the data among this island's processes."""
-    kind = type(sampler).__name__
-    if kind.startswith("DistributedSampler") and sampler.num_replicas == part.count:
-        if hasattr(sampler.dataset, "_sampler"):  # Lightning's wrapper around the user's sampler
-            return sampler.dataset._sampler
-        plain = torch_data.RandomSampler if sampler.shuffle else torch_data.SequentialSampler
-        return plain(sampler.dataset)
-    return sampler
-
-
 class _Collate:
     """Looks up the loader's function for each batch, because a script may replace it."""
 
@@ -214,21 +261,6 @@ class _Collate:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, (self._loader.collate_fn,)
-
-
-class _Samples:
-    """Reads an IterableDataset, with the loader's workers if it has any."""
-
-    def __init__(self, dataset: Any, workers: int, options: Mapping[str, Any]) -> None:
-        self.set_epoch = functools.partial(set_epoch, [dataset])
-        self._samples: Iterable[Any] = dataset
-        if workers:
-            self._samples = torch_data.DataLoader(
-                dataset, batch_size=None, num_workers=workers, collate_fn=_unchanged, **options
-            )
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._samples)
 
 
 class _Batches:
@@ -243,7 +275,3 @@ class _Batches:
 
     def __iter__(self) -> Iterator[Batch]:
         return map(Batch, itertools.islice(self._loader, self._most))
-
-
-def _unchanged(sample: Any) -> Any:
-    return sample

@@ -27,7 +27,7 @@ from atoll import errors
 from atoll.data import ledger as ledgers
 from atoll.data.batches import Limits
 from atoll.data.samplers import check_length, set_epoch
-from atoll.data.shards.source import Shards
+from atoll.data.shards.source import sources_of
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
 from atoll.model.stateful import stateful_of
@@ -260,15 +260,17 @@ class TrainerRounds:
         rounds = self.method.rounds
         if not rounds.has_ledger:
             return f"the islands of this {type(self.method).__name__} job keep no common ledger"
-        is_stream = not isinstance(data, str) and isinstance(data.dataset, Shards)
+        is_stream = not isinstance(data, str) and sources_of(data.dataset) is not None
         if is_stream and dist.is_initialized() and dist.get_world_size() != self.session.shards:
             return "these processes read a stream, and `atoll run` has not started them"
         return rounds.exchange.why_no_stream if is_stream else ""
 
     def _begin_fed(self, data: TrainerData, epochs: float | None, max_steps: int | None) -> None:
         method, session = self.method, self.session
+        if data.released and method.rounds.shared.stream.is_released:
+            data = replace(data.released(), repeats=data.repeats, stride=data.stride)
         kind: Kind = "private" if self._private else "shared" if self._is_declared else "either"
-        if kind == "either" and isinstance(data.dataset, Shards) and not data.content:
+        if kind == "either" and sources_of(data.dataset) and not data.content:
             kind = "private"
             logger.warning(
                 "the loader gives other batches each time it is read, so islands cannot divide it, "

@@ -28,16 +28,22 @@ def run(
     checked = audit(journals, shards=shards, passes=passes, left=left)
     outcome.rounds = checked.rounds
     outcome.problems += checked.problems
-    _compare(journals, folder / "seen", shards, outcome, worker)
+    _compare(journals, folder / "seen", shards, outcome, worker, left)
     return outcome
 
 
 def _compare(
-    journals: dict[str, list[Entry]], seen: Path, shards: int, outcome: Outcome, worker: list[str]
+    journals: dict[str, list[Entry]],
+    seen: Path,
+    shards: int,
+    outcome: Outcome,
+    worker: list[str],
+    left: int,
 ) -> None:
-    """Checks that in every round the processes trained on exactly the journaled samples."""
+    """Checks that the processes trained on the journaled samples, and in each round on as many."""
     same = "--same-samples" in worker
     drawn, _ = read_logs(seen)
+    surplus: Counter[int] = Counter()
     for number, entry_of in by_round(journals):
         # If all processes get the same samples, count only the first.
         parts = [entry_of[0]] if same else entry_of.values()
@@ -54,8 +60,14 @@ def _compare(
             outcome.by_pass.setdefault(epoch, Counter()).update(samples)
             used += samples
         # A late island's samples are journaled in a later round.
-        if trained != sorted(used) and "straggler_s" not in "".join(worker):
+        if len(trained) != len(used) and "straggler_s" not in "".join(worker):
             outcome.problems.append(f"round {number}: {len(trained)} trained, {len(used)} used")
+        surplus.update(trained)
+        surplus.subtract(used)
+    # A shard that readers share is shuffled in blocks, so a sample may come in another round than
+    # its index, and the few that are left at the end may be others.
+    if (+surplus).total() > left and "straggler_s" not in "".join(worker):
+        outcome.problems.append(f"trained, but not journaled: {sorted(+surplus)}")
 
 
 def samples_in(shards: int) -> int:

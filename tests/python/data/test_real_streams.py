@@ -25,9 +25,9 @@ def read_all(source: Shards, kept: list[int]) -> list[Any]:
     for wanted in [*kept, SHARDS * ROWS]:
         feed = ShardFeed(source, seed=0, chunk=7, ahead=40)
         feed.set_items(items)
-        chunks = feed.take(feed.available(wanted) or 0)
-        samples += [sample for chunk in chunks for sample in chunk.samples]
-        pieces = map(feed.pack_state, merge_pieces(chunk.piece for chunk in chunks))
+        taken, read = feed.take(feed.available(wanted) or 0)
+        samples += taken
+        pieces = map(feed.pack_state, merge_pieces(read))
         items = unread(items, [*pieces, *feed.observations()])
         feed.close()
     assert items == ()
@@ -38,8 +38,8 @@ def read_all(source: Shards, kept: list[int]) -> list[Any]:
 def parquet(tmp_path, monkeypatch):
     """Returns a folder of Parquet files with 200 rows each."""
     datasets = pytest.importorskip("datasets", reason="pip install datasets")
-    # By default `datasets` sleeps after every shuffled shard, to let its threads end.
-    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0)
+    # The library sleeps so long when a shuffle ends, and this value would raise there.
+    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", -1)
     import pyarrow as pa
     from pyarrow.parquet import write_table
 
@@ -60,22 +60,21 @@ ALL_ROWS = sorted(f"{number}-{row}" for number in range(SHARDS) for row in range
 
 
 @pytest.mark.parametrize(
-    ("change", "has_state"),
+    "change",
     [
-        (lambda data: data, True),
-        (lambda data: data.map(lambda row: {"text": row["text"], "length": 1}), True),
-        # The state does not include the shuffle buffer.
-        (lambda data: data.shuffle(seed=1, buffer_size=30), False),
+        lambda data: data,
+        lambda data: data.map(lambda row: {"text": row["text"], "length": 1}),
+        lambda data: data.shuffle(seed=1, buffer_size=30),
     ],
     ids=["plain", "mapped", "shuffled"],
 )
-def test_hugging_face_streams_yield_each_sample_once(parquet, change, has_state, caplog):
+def test_hugging_face_streams_yield_each_sample_once(parquet, change, caplog):
     source = shards_of(change(loaded(parquet)))
     assert source is not None
     assert source.count == SHARDS
     samples = read_all(source, [30, 93, 150, 7])
     assert sorted(row["text"] for row in samples) == ALL_ROWS
-    assert ("cannot resume shard" in caplog.text) != has_state
+    assert "cannot resume shard" not in caplog.text
 
 
 def test_hugging_face_streams_are_reshuffled_every_pass(parquet):
@@ -119,7 +118,7 @@ def test_stateful_data_loaders_resume_from_their_state(workers, caplog):
     feed = ShardFeed(Shards(open_shard, count=1), seed=0, chunk=10, ahead=100)
     feed.set_items([Unopened(0, 1)])
     feed.available(95)
-    (piece,) = merge_pieces(chunk.piece for chunk in feed.take(95))
+    (piece,) = merge_pieces(feed.take(95)[1])
     (item,) = unread([Unopened(0, 1)], [feed.pack_state(piece)])
     feed.close()
     assert isinstance(item, Opened)

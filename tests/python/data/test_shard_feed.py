@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
+from itertools import groupby
 
 import pytest
 from hypothesis import given
@@ -12,6 +14,7 @@ from plain_reader import samples_of
 
 from atoll import errors
 from atoll.data.order import permuted
+from atoll.data.shards import failures
 from atoll.data.shards.feed import ShardFeed
 from atoll.data.shards.items import (
     Item,
@@ -58,13 +61,12 @@ def drain(feed: ShardFeed, wanted: int) -> tuple[list[tuple[int, int]], list[Sha
     """Takes up to `wanted` samples. Returns them as (place, index), and their pieces."""
     count = feed.available(wanted)
     assert count is not None
-    chunks = feed.take(count)
-    samples = []
-    for chunk in chunks:
-        numbers = range(chunk.piece.start, chunk.piece.next, chunk.piece.step)
-        assert chunk.samples == [(shard_at(chunk.piece.place), number) for number in numbers]
-        samples += [(chunk.piece.place, number) for number in numbers]
-    return samples, [chunk.piece for chunk in chunks]
+    taken, pieces = feed.take(count)
+    places = {shard_at(piece.place): piece.place for piece in pieces}
+    samples = [(places[number], at) for number, at in taken]
+    listed = [(one.place, at) for one in pieces for at in range(one.start, one.next, one.step)]
+    assert sorted(samples) == sorted(listed)
+    return samples, pieces
 
 
 def test_all_samples_come_in_order_and_the_ends_are_known():
@@ -79,17 +81,22 @@ def test_all_samples_come_in_order_and_the_ends_are_known():
 @given(
     st.lists(st.tuples(st.integers(0, 9), st.booleans(), st.integers(1, 3)), max_size=12),
     st.integers(1, 9),
+    st.integers(1, 3),
 )
-def test_changing_the_items_loses_and_repeats_no_sample(rounds, ahead):
+def test_changing_the_items_loses_and_repeats_no_sample(rounds, ahead, lanes):
     """Some rounds are discarded, and between rounds a part of each item is reassigned."""
     feed = feed_of(source(), ahead=ahead)
     items: tuple[Item, ...] = (Unopened(0, 4),)
     used = []
     for wanted, counts, parts in [*rounds, *[(3, True, 1)] * 30]:
         before = samples_of(items, BY_PLACE)
-        feed.set_items(items)
+        feed.set_items(items, lanes=lanes)
         samples, pieces = drain(feed, min(wanted, ahead))
         assert set(samples) <= set(before)
+        fresh = feed_of(source(), ahead=1, chunk=1)  # Reading ahead must not change the order.
+        fresh.set_items(items, lanes=lanes)
+        assert drain(fresh, len(samples))[0] == samples
+        fresh.close()
         if counts:
             used += samples
             items = unread(items, [*merge_pieces(pieces), *feed.observations()])
@@ -106,11 +113,43 @@ def test_changing_the_items_loses_and_repeats_no_sample(rounds, ahead):
     assert sorted(used) == samples_of([Unopened(0, 4)], BY_PLACE)
 
 
-def test_a_shard_is_read_once_while_nothing_changes():
+def test_lanes_take_their_samples_in_turns():
+    feed = feed_of(Shards(lambda n: [(n, at) for at in range(2 + n % 2)], count=4))
+    feed.set_items([Unopened(0, 4)], lanes=2)
+    assert [at for _, at in drain(feed, 4)[0]] == [0, 0, 1, 1]
+    feed.close()
+
+
+@given(st.integers(0, 40), st.integers(0, 200), st.integers(2, 5), st.booleans())
+def test_readers_that_are_dealt_a_shard_get_each_sample_once(start, rest, parts, is_known):
+    samples, end = [], start + rest if is_known else None
+    first, *others = split(Opened(place=0, start=start, end=end), parts, deals=True) or [None]
+    for item in (*split(first, 2, deals=True), *others) if first else ():
+        feed = feed_of(Shards(lambda _: range(start + rest), count=1))
+        feed.set_items([item])
+        samples += feed.take(feed.available(200))[0]
+        feed.close()
+    assert sorted(samples) == [*range(start, start + rest)]
+
+
+@pytest.mark.parametrize(("tasks", "parts"), [(2, 2), (4, 2), (3, 6), (8, 64)])
+def test_tasks_in_turns_reach_every_reader(tasks, parts):
+    for item in split(Opened(place=0), parts, deals=True)[:3]:
+        feed = feed_of(Shards(lambda _: range(1 << 20), count=1))
+        feed.set_items([item])
+        kinds = [sample % tasks for sample in feed.take(feed.available(400))[0]]
+        feed.close()
+        counts = Counter(kinds)
+        assert len([*groupby(kinds)]) > 150  # There are no long runs of one task.
+        assert min(counts[task] for task in range(tasks)) > 0.6 * 400 / tasks
+
+
+@pytest.mark.parametrize("lanes", [1, 3])
+def test_a_shard_is_read_once_while_nothing_changes(lanes):
     opened: list[int] = []
     feed, items = feed_of(source(opened)), (Unopened(0, 4),)
     while items:
-        feed.set_items(items)
+        feed.set_items(items, lanes=lanes)
         _, pieces = drain(feed, 2)
         items = unread(items, [*merge_pieces(pieces), *feed.observations()])
     feed.close()
@@ -127,7 +166,7 @@ def test_an_unreadable_shard_is_reported_and_left_to_others(caplog):
         read += samples
     (failed,) = [piece for piece in feed.observations() if piece.failed]
     assert (failed.place, failed.start) == (2, 4)
-    assert f"shard {number} cannot be read here from sample 4 on" in caplog.text
+    assert f"shard {number} cannot be read at row 5 (OSError)" in caplog.text
     feed.set_items([Unopened(3, 4)])
     while samples := drain(feed, 2)[0]:
         read += samples
@@ -141,8 +180,25 @@ def test_a_failure_of_the_first_shard_is_fatal():
     """The script or the storage access is broken, so waiting for two more failures is pointless."""
     feed = feed_of(source(broken={shard_at(0): 0}))
     feed.set_items([Unopened(0, 4)])
-    with pytest.raises(errors.DataError, match=r"cannot be read here: .*bad block 0"):
+    with pytest.raises(errors.DataError, match=r"cannot be read at row 1 \(OSError\)"):
         feed.available(1)
+    feed.close()
+
+
+def test_a_broken_connection_is_tried_again(monkeypatch):
+    monkeypatch.setattr(failures, "_BACKOFF_S", (0, 0, 0))
+    breaks = [7, 2, 4]
+
+    def open_shard(number):
+        last = breaks.pop() if breaks else None
+        for at in range(10):
+            if at == last:
+                raise RuntimeError("the store's client") from ConnectionResetError()
+            yield at
+
+    feed = feed_of(Shards(open_shard, count=1))
+    feed.set_items([Unopened(0, 1)])
+    assert feed.take(feed.available(20))[0] == [*range(10)]
     feed.close()
 
 
@@ -159,7 +215,7 @@ def test_a_crash_of_the_thread_reaches_the_caller(monkeypatch):
         raise AssertionError("a mistake of ours")
 
     feed = feed_of(source())
-    monkeypatch.setattr(feed, "_keep", broken)
+    monkeypatch.setattr(feed, "_read_into", broken)
     feed.set_items([Unopened(0, 4)])
     with pytest.raises(errors.DataError, match="a mistake of ours"):
         feed.available(1)
@@ -190,7 +246,7 @@ def test_another_reader_resumes_from_the_state_and_verifies_it(wrong, caplog):
     first = feed_of(Shards(lambda n: Stateful(n, starts), count=1), ahead=100, chunk=10)
     first.set_items([Unopened(0, 1)])
     first.available(95)
-    (read,) = merge_pieces(chunk.piece for chunk in first.take(95))
+    (read,) = merge_pieces(first.take(95)[1])
     (item,) = unread([Unopened(0, 1)], [first.pack_state(read)])
     first.close()
     assert isinstance(item, Opened)
@@ -199,7 +255,7 @@ def test_another_reader_resumes_from_the_state_and_verifies_it(wrong, caplog):
     second = feed_of(Shards(lambda n: Stateful(n, starts, wrong), count=1), ahead=9, chunk=10)
     second.set_items([item])
     assert second.available(1) == 1
-    assert second.take(1)[0].samples == [(0, 95)]
+    assert second.take(1)[0] == [(0, 95)]
     second.close()
     assert starts == ([0, 90] if not wrong else [0, 93, 0])
     assert ("cannot resume shard" in caplog.text) == bool(wrong)
@@ -228,7 +284,7 @@ def test_a_large_or_non_json_state_is_not_sent(state, caplog):
     feed = feed_of(Shards(lambda n: Large(n, starts), count=1), ahead=99, chunk=10)
     feed.set_items([Unopened(0, 1)])
     feed.available(95)
-    (piece,) = merge_pieces(chunk.piece for chunk in feed.take(95))
+    (piece,) = merge_pieces(feed.take(95)[1])
     for _ in range(2):
         mark = feed.pack_state(piece).mark
         assert mark is not None

@@ -40,9 +40,9 @@ def flat(batches: list[list[int]]) -> list[int]:
 class Job:
     """A single island with a tiny model."""
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
+    def __init__(self, folder: Path, joined: Any = None, **settings: Any) -> None:
         self.folder = folder
-        self.session = atoll.join({"log_dir": folder})
+        self.session = atoll.join({"log_dir": folder, **(joined or {})})
         self.model = torch.nn.Linear(1, 1)
         self.inner = torch.optim.SGD(self.model.parameters(), lr=1e-3)
         self.outer = atoll.DiLoCo(self.session, self.model, self.inner, sync_every=5, **settings)
@@ -124,22 +124,34 @@ def test_a_mixture_has_its_proportions(job):
     assert checked.problems == ()
 
 
-def test_a_bad_shard_is_named_and_left_out(job, caplog):
-    """A single island cannot pass the shard to another one."""
-    job.train(stream_of(LENGTHS), epochs=1)
-    stream = stream_of(LENGTHS, broken=[4])
-    used = flat(job.train(stream))
-    missing = list(range(4003, 4055))
-    assert sorted([*used, *missing]) == samples_of(LENGTHS)
-    assert "shard 4 cannot be read here from sample 3 on (OSError('bad block'))" in caplog.text
-    assert "pass 1 is over without shard 4 from sample 3 on" in caplog.text
-    assert sorted(flat(job.train(stream_of(LENGTHS)))) == samples_of(LENGTHS)
+def test_a_row_that_cannot_be_read_ends_the_job_with_its_file_and_row(job, tmp_path):
+    """The error of the script's code quotes the row, which must stay in this process."""
+    path = tmp_path / "rows.txt"
+    path.write_text("1\n" * 40 + "secret\n" + "1\n" * 40)
+
+    def open_shard(number):
+        with path.open() as lines:
+            yield from map(int, lines)
+
+    with pytest.raises(atoll.errors.DataError) as raised:
+        job.train(atoll.Shards(open_shard, count=1))
+    assert f"({path}) cannot be read at row 41 (ValueError); no island can" in str(raised.value)
+    assert "secret" not in str(raised.value)
+    assert "secret" in str(raised.value.__cause__)
 
 
-def test_a_stream_that_is_broken_raises(job):
-    job.train(stream_of(LENGTHS), epochs=1)
-    with pytest.raises(atoll.errors.DataError, match="bad block"):
-        job.train(stream_of(LENGTHS, broken=[2, 3, 4, 6, 7]))
+def test_a_job_that_may_skip_leaves_out_the_rest_of_a_shard_and_counts_it(tmp_path, caplog):
+    job = Job(tmp_path, {"skip_unreadable": True})
+    with job.session:
+        job.train(stream_of(LENGTHS), epochs=1)
+        used = flat(job.train(stream_of(LENGTHS, broken=[4])))
+        assert sorted([*used, *range(4003, 4055)]) == samples_of(LENGTHS)
+        assert "shard 4 cannot be read at row 4 (OSError)" in caplog.text
+        assert "pass 1 is over without shard 4 from sample 3 on" in caplog.text
+        assert sorted(flat(job.train(stream_of(LENGTHS)))) == samples_of(LENGTHS)
+        assert read(job.folder)[job.session.island][-1].extent.unread_shards == 1
+        with pytest.raises(atoll.errors.DataError, match="cannot be read at row 4"):
+            job.train(stream_of(LENGTHS, broken=[2, 3, 4, 6, 7]))
 
 
 def test_invalid_arguments_are_refused(job):

@@ -75,6 +75,8 @@ class Ending:
             outcome, stored.standing, has_stopped_others=self._has_stopped_others
         )
         verdict = self._observer.verdict
+        if verdict and (text := verdict.left_out):
+            outcome = replace(outcome, message=f"{outcome.message}; {text[0].lower()}{text[1:]}")
         # If the islands have only left, the job goes on elsewhere or later, and may yet roll back.
         if verdict and self._has_finished:
             outcome, stored = fail_if_diverged(outcome, verdict.divergence, stored)

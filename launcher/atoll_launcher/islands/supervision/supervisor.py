@@ -51,6 +51,7 @@ from atoll_launcher.islands.supervision.supervisor_events import (
 BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
 _LOOP_ERROR = "atoll.errors.LoopError: "
+_UNREADABLE = "; no island can read it"
 # The back-off is reset once an island has run for this long.
 HEALTHY_AFTER_S = 60.0
 # Restarts are counted over ten minutes: an island that dies once an hour, as spot machines do, may
@@ -419,6 +420,8 @@ class Supervisor:
             return "the job is complete"
         if _LOOP_ERROR in event.error:
             return "its loop lacks a call, which a restart cannot fix"
+        if _UNREADABLE in event.error:
+            return "no island can read the data, which a restart cannot fix"
         if self._max_restarts == 0:
             return "restarts are off"
         if event.was_cut_off:

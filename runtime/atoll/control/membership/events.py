@@ -289,6 +289,7 @@ class RoundNotes:
     loss_from: int = 0
     same_batches: tuple[str, ...] = ()
     """Islands that have begun with the same batches."""
+    left_out: str = ""
     reward: float = math.nan
 
 

@@ -325,6 +325,7 @@ class Report:
     exchange_s: float = 0.0  # how long the last round's exchange took, overlapped or not
     chosen_steps: int = 0  # the steps of a round, if they are fitted to that time
     part_done: float = 0.0  # of the run; 0 if unknown
+    left_out: str = ""  # the data that the job has not trained on, in words
     first_batches: str = ""  # a digest, if the script has a loader of its own
     divergence: str = ""  # this and the following are the findings of `DivergenceDetector`
     diverged_since: int = 0

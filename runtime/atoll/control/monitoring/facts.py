@@ -120,6 +120,8 @@ class LearningFacts:
     """An island's finding that the model has diverged, which no rise of the job's loss may show."""
     same_batches: Incident | None = None
     """Names the islands that train on identical batches."""
+    left_out: Incident | None = None
+    """Describes the data that the job has not trained on."""
     reward: float | None = None
     """The mean of the last rounds, if the job reports one."""
 

@@ -29,8 +29,8 @@ def run_rules(facts: JobFacts) -> list[Finding]:
     """Returns the findings of all rules. Once the job has ended, only what it learned matters."""
     if facts.stage in (Stage.FINISHED, Stage.STOPPING):
         rises = [found for found in learning_rules.loss_rise(facts) if found.level is Level.ALARM]
-        same = learning_rules.same_batches(facts)
-        return [*learning_rules.divergence(facts), *rises, *same, *job_rules.ahead(facts)]
+        data = [*learning_rules.same_batches(facts), *learning_rules.left_out(facts)]
+        return [*learning_rules.divergence(facts), *rises, *data, *job_rules.ahead(facts)]
     rules = (*link_rules.RULES, *island_rules.RULES, *job_rules.RULES, *learning_rules.RULES)
     return [finding for rule in rules for finding in rule(facts)]
 

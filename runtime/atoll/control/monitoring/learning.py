@@ -35,6 +35,7 @@ class Learning:
         self._diverged_above = float(saved.get("ruined_above", 0))
         self._may_rise = int(saved.get("may_rise", 0))
         self._same_batches: Incident | None = None
+        self._left_out: Incident | None = None
 
     def saved(self) -> dict[str, Any]:
         """Returns the state that outlives the coordinator, as JSON values."""
@@ -84,6 +85,9 @@ class Learning:
         at_s = unix_s if self._same_batches is None else self._same_batches.at_s
         names = join_names(notes.same_batches) if notes.same_batches else ""
         self._same_batches = Incident(at_s=at_s, text=names) if names else None
+        if notes.left_out:
+            at_s = unix_s if self._left_out is None else self._left_out.at_s
+            self._left_out = Incident(at_s=at_s, text=notes.left_out)
 
     def observe(self, status: JobStatus, unix_s: float) -> LearningFacts:
         """Records the members' losses, and returns the current facts."""
@@ -103,6 +107,7 @@ class Learning:
             reward=-fmean(point.loss for point in rewards[-BLOCK:]) + 0.0 if rewards else None,
             divergence=self._divergence,
             same_batches=self._same_batches,
+            left_out=self._left_out,
             apart=() if rewards else tuple(self._apart()),
             outliers=tuple(self._outliers),
         )

@@ -56,6 +56,17 @@ def same_batches(facts: JobFacts) -> Iterator[Finding]:
         )
 
 
+def left_out(facts: JobFacts) -> Iterator[Finding]:
+    """Reports data that the job has not trained on."""
+    if (found := facts.learning.left_out) is not None:
+        yield Finding(
+            kind="left_out",
+            level=Level.WARNING,
+            text=f"The job has left out {found.text}",
+            since_s=found.at_s,
+        )
+
+
 def loss_apart(facts: JobFacts) -> Iterator[Finding]:
     """Reports islands with a much higher loss. For one that learns, harder data explains it."""
     for apart in facts.learning.apart:
@@ -96,4 +107,5 @@ RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (
     divergence,
     loss_rise,
     same_batches,
+    left_out,
 )

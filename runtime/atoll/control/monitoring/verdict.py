@@ -38,7 +38,7 @@ KINDS = (
     *("still", "away", "late", "hangs", "few", "missing", "restarts", "slow", "waits", "churn"),
     *("state_lost", "parity", "not_finite", "disk_full", "checkpoint", "machine", "certificate"),
     *("outlier", "removed", "spike", "rising", "apart", "floor", "unlinked", "line"),
-    *("ruined", "same_batches", "clock", "awaited", "ahead"),
+    *("ruined", "same_batches", "clock", "awaited", "ahead", "left_out"),
 )
 """The kinds of findings. `make docs` lists them, and the files of the rules have the thresholds.
 
@@ -64,6 +64,7 @@ spike: The job's loss has jumped.
 rising: The loss stays well above its best level, or the reward well below.
 ruined: An island has found the model ruined.
 same_batches: Islands train on identical batches.
+left_out: The job has not trained on some of its data.
 apart: One island's loss is far above the others'.
 outlier: An island's outer gradient was far too large, and was left out.
 removed: An island was removed, because its outer gradient was far too large again.

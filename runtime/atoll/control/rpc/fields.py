@@ -228,6 +228,7 @@ def report(value: Any) -> m.Report:
         chosen_steps=value.chosen_steps,
         regrouping=text(value.regrouping, MAX_TEXT, "a reason"),
         part_done=value.part_done if 0 <= value.part_done <= 1 else 0.0,
+        left_out=text(value.left_out, MAX_TEXT, "a finding").replace("{", " "),
         first_batches=text(value.first_batches, MAX_NAME, "a digest"),
         divergence=text(value.divergence, MAX_TEXT, "a finding").replace("{", " "),
         diverged_since=value.diverged_since,

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from atoll.data.ledger import Spans, union
 from atoll.data.shards.items import ShardPiece
 
+UNFINISHED = "it was not read to its end"
+
 _WINDOW = 1 << 20
 """Strided pieces are compared this many positions at a time."""
 
@@ -108,7 +110,7 @@ class SourceAudit:
             for place, shard in sorted(one.open.items()):
                 yield from (f"{self._label(place)}: {problem}" for problem in shard.problems())
                 if epoch < passes and shard.length is None:
-                    yield f"{self._label(place)}: it was not read to its end"
+                    yield f"{self._label(place)}: {UNFINISHED}"
                 elif shard.length is not None:
                     lost[epoch] += max(0, shard.length - shard.count)
         for epoch in range(passes):

@@ -3,6 +3,10 @@
 A reader keeps its items. When it runs low it gets more: first from the pool of unassigned items,
 then half of the unopened shards of the reader that has the most. If no unopened shards remain,
 readers share an open one: each takes every n-th sample and skips the others.
+
+A reader of a shuffled stream has several shards open at once. It hands over some of them whole,
+which wastes less reading. If the shards are too few for every island to mix enough of them, islands
+share each one from its start.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import TypeVar
 
 from atoll.data.shards.items import Handover, Item, Opened, ReaderId, Unopened, split
@@ -69,6 +74,8 @@ class Balancer:
         self._busy_have_items = any(
             queue.busy and (queue.items or queue.outgoing) for queue in queues
         )
+        self._islands = list(dict.fromkeys(queue.peer for queue in self._free))
+        self._copies = plan.copies(len(self._islands))
         self._low_watermark = plan.round_size * (3 if lead else 2)
 
     def move(self, moves: Iterable[Handover]) -> None:
@@ -77,13 +84,14 @@ class Balancer:
             item = move.item
             parts: Sequence[Item] = (item,)
             if isinstance(item, Opened):
-                parts = split(item, len(move.to))
+                parts = self._split(item, len(move.to))
             for reader_id, part in zip(move.to, parts, strict=False):
                 queue = self._queues.get(reader_id)
                 (self.pool if queue is None else queue.items).append(part)
 
     def assign_pool(self) -> None:
         """Assigns the pool's items, except those that every island has failed to read."""
+        self._spread_pool()
         self._split_pool()
         self._assign_opened()
         self._assign_unopened()
@@ -91,6 +99,8 @@ class Balancer:
     def redistribute(self) -> None:
         """Moves items from readers with a surplus to those that are running low."""
         self._share_unopened()
+        if self._plan.width > 1:
+            self._share_lanes()
         self._share_opened()
 
     @property
@@ -164,6 +174,44 @@ class Balancer:
             (q for q in self._free if self._remaining(q) < self._low_watermark), key=self._remaining
         )
 
+    def _split(self, item: Opened, parts: int) -> tuple[Opened, ...]:
+        """A period in the last samples of one shard among many matters little, and its reader
+        would have to open it again to deal them."""
+        return split(item, parts, deals=self._plan.shards == 1 or not item.start)
+
+    def _spread_pool(self) -> None:
+        """Gives each of the pool's shards to several islands, if they would mix too few."""
+        ranges = [item for item in self.pool if isinstance(item, Unopened)]
+        if self._copies == 1 or not ranges:
+            return
+        self.pool = [item for item in self.pool if isinstance(item, Opened)]
+        islands = cycle([cycle([q for q in self._free if q.peer == p]) for p in self._islands])
+        for place in (place for one in ranges for place in range(one.begin, one.end)):
+            for part in self._split(Opened(place=place), self._copies):
+                next(next(islands)).items.append(part)
+
+    def _share_lanes(self) -> None:
+        """Gives each starved reader half of the work of a reader that mixes several shards."""
+        expecting = {to for queue in self._free for move in queue.outgoing for to in move.to}
+        for taker in self._starved():
+            offers = [(self._offer(giver, taker), giver) for giver in self._free]
+            items, giver = max(offers, key=lambda one: sum(map(self.size, one[0])))
+            if items and taker.reader_id not in expecting:
+                giver.items = [item for item in giver.items if item not in items]
+                to = (giver.reader_id,) * (self._copies > 1) + (taker.reader_id,)
+                self._hand_over(giver, [Handover(item, to) for item in items])
+
+    def _offer(self, giver: ReaderQueue, taker: ReaderQueue) -> list[Opened]:
+        """Returns the open shards that are worth sharing, or with many shards handing over."""
+        items = [i for i in giver.items if isinstance(i, Opened) and taker.peer not in i.refused]
+        if giver is taker or len(items) < 2:
+            return []
+        if self._copies == 1:  # The taker reads least again of those that are least advanced.
+            items = sorted(items, key=lambda item: item.start)[: len(items) // 2]
+        within_island = giver.peer == taker.peer
+        parts = 1 + (self._copies > 1)
+        return [item for item in items if self._gain(item, parts, within_island=within_island)]
+
     def _split_pool(self) -> None:
         """Splits the pool's shards if there are more starved readers than shards."""
         starved = len(self._starved())
@@ -185,7 +233,7 @@ class Balancer:
         for item, more in zip(units, groups, strict=True):
             if more:
                 self._remove_from_pool(item)
-                self.pool += split(item, len(more) + 1)
+                self.pool += self._split(item, len(more) + 1)
 
     def _remove_from_pool(self, shard: Opened) -> None:
         """Takes a shard out of the pool, open or not."""
@@ -254,6 +302,9 @@ class Balancer:
     def _share_opened(self) -> None:
         """Lets starved readers share an open shard, preferably within their own island."""
         starved = self._starved()
+        if self._plan.width > 1:
+            expecting = {to for queue in self._free for move in queue.outgoing for to in move.to}
+            starved = [queue for queue in starved if queue.reader_id not in expecting]
         unserved: list[ReaderQueue] = []
         for peer in dict.fromkeys(queue.peer for queue in starved):
             island = [queue for queue in self._free if queue.peer == peer]

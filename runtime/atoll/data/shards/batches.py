@@ -33,6 +33,14 @@ class StreamMethod(RoundMethod, Protocol):
     def open_stream(self, plans: Sequence[ShardPlan]) -> None: ...
 
 
+@dataclass(frozen=True, slots=True)
+class OwnBatches:
+    """A sample of the stream stands for a batch of `size` in each of so many `processes`."""
+
+    size: int
+    processes: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamSource(DataSource):
     """A stream."""
@@ -44,6 +52,7 @@ class StreamSource(DataSource):
     """The plans of the previous stream that this script read."""
     peer: Callable[[], bytes]
     collate: Callable[[Any], Any]
+    own: OwnBatches | None = None
 
     def begin(self) -> None:
         """Lets the method tell the other islands what this one has read."""
@@ -134,6 +143,7 @@ def arguments_of(plan: ShardPlan) -> dict[str, object]:
         "seed": plan.seed,
         "fingerprint": plan.fingerprint,
         "weight": round(plan.weight, 6),
+        "skip_unreadable": plan.skips,
     }
 
 
@@ -141,7 +151,7 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
     """Yields the remaining batches of one round, then ends the round if the method has not.
     `own` selects the ledgers of this island's stream."""
     method, reader, cursor = source.method, source.reader, source.cursor
-    turn, steps = method.turn, method.sync_every
+    turn, steps, scale = method.turn, method.sync_every, source.own or OwnBatches(1, 1)
     # A joiner may have shards before its work counts.
     if not all(cursor.gather(Topic.SHARE, method.has_share)):
         method.end_round()
@@ -155,18 +165,19 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
     while reader.steps < steps:
         step = reader.next_step()
         if step is None:
+            method.stream.is_uneven |= reader.is_uneven
             break
         batches, counts = step
         for number, (samples, count) in enumerate(zip(batches, counts, strict=True), 1):
             batch = source.collate(samples)
             is_last = reader.steps == steps and number == len(batches)
             tokens = cursor.tokens.drew(
-                tokens_of(batch, len(samples)) if count else 0,
+                tokens_of(batch, len(samples) * scale.size) if count else 0,
                 count,
-                parts=reader.part.count,
+                parts=reader.part.count * scale.processes,
                 last=is_last,
             )
-            method.drew(count, tokens)
+            method.drew(count * scale.size * scale.processes, tokens)
             yield batch
             if method.turn != turn:
                 return

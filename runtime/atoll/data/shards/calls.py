@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.agreement import Topic
-from atoll.data.shards.batches import Plans, StreamSource
+from atoll.data.shards.batches import OwnBatches, Plans, StreamSource
 from atoll.data.shards.island_channel import GathersInIsland, IslandChannel
 from atoll.data.shards.reader import StreamReader
+from atoll.data.shards.stream import Adapted
 
 if TYPE_CHECKING:
     from atoll.data.batches import Cursor
     from atoll.data.ranks import DataRank
     from atoll.data.shards.batches import StreamMethod
     from atoll.data.shards.plan import ShardPlan
-    from atoll.data.shards.source import Shards
+    from atoll.data.shards.stream import Shards
 
 Collate = Callable[[Any], Any]
 
@@ -62,6 +63,7 @@ class StreamCalls:
         part: DataRank,
         method: StreamMethod,
         collate: Collate | None,
+        own: OwnBatches | None = None,
     ) -> StreamSource:
         """Returns the inputs of one call. Reuses the open reader if `data`, the user's stream
         object, and the arguments are unchanged."""
@@ -91,10 +93,16 @@ class StreamCalls:
             before=before,
             peer=lambda: self._session.peer_id,
             collate=collate,
+            own=own,
             is_leaving=self._is_leaving,
             leave=self._leave,
             compare=self._compare,
         )
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether the last call was left in the middle, so that its shards are still open."""
+        return self._reader is not None and not self._reader.is_closed
 
     def close(self) -> None:
         """Closes the reader. Waits briefly for its threads, which may crash if they are still
@@ -104,12 +112,13 @@ class StreamCalls:
 
 
 def plans_of(base: ShardPlan, sources: Sequence[Shards], weights: Sequence[float]) -> Plans:
-    """Returns a plan for each source of a stream."""
+    """Returns a plan for each source of a stream. A `base` of width 0 keeps that width."""
     return tuple(
         replace(
             base,
             shards=source.count,
-            fingerprint=source.fingerprint,
+            fingerprint=source.fingerprint or base.fingerprint,
+            width=base.width and (source.width if isinstance(source, Adapted) else 1),
             weight=weight,
             endless=len(sources) > 1,
             seed=base.seed + number,  # Otherwise sources of equal size would share one order.
@@ -122,7 +131,7 @@ def check_options(workers: int, options: Mapping[str, Any]) -> None:
     """Raises MisuseError if DataLoader options are given; they apply only to map-style data."""
     if workers or options:
         raise errors.MisuseError(
-            "num_workers and loader need a map-style data set; a stream is read ahead by a "
+            "num_workers and loader need a data set; atoll.Shards is read ahead by a "
             "thread, and its shards may have workers of their own: let open_shard return a "
             "DataLoader with batch_size=None"
         )

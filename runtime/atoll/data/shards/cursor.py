@@ -4,12 +4,16 @@ A position is the index of a sample within the shard. If the shard's iterable su
 `load_state_dict`, the cursor seeks by loading the previous reader's state, and verifies the next
 sample against that reader's digest. Otherwise, or on a mismatch, it skips from the beginning.
 
+Readers that share a shard take every n-th sample. If the samples have a period, such as two tasks
+in turns, each reader would get one kind. The shared part is therefore shuffled in short blocks.
+
 Seeking and reading run on the feed's background thread.
 """
 
 from __future__ import annotations
 
 import base64
+import itertools
 import json
 import logging
 import zlib
@@ -18,10 +22,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.data.shards.items import ResumeMark, ShardPiece
+from atoll.data.order import mix
+from atoll.data.shards.items import Opened, ResumeMark, ShardPiece
 
 if TYPE_CHECKING:
-    from atoll.data.shards.source import Shards
+    from atoll.data.shards.stream import Shards
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +37,14 @@ _MAX_DIGEST_BYTES = 4096
 """A digest reads at most this many bytes of a tensor or text."""
 
 _MAX_DIGEST_ITEMS = 64
+
+_BLOCK = 17
+"""So many samples are shuffled together. A prime shares no factor with usual periods and numbers
+of readers, and a small one keeps little in memory."""
+
+
+class ShardChanged(errors.DataError):
+    """A shard has other samples than an earlier reader saw."""
 
 
 class StreamWarnings:
@@ -68,6 +81,61 @@ class ShardCursor:
         self._source, self._epoch, self._warnings = source, epoch, warnings
         self._shard: Any = None
         self._samples: Iterator[Any] | None = None
+        self._block: list[Any] = []
+        """The shuffled samples just before `at`."""
+        self._marks: list[ResumeMark] = []
+        """Those of the last two blocks' first samples."""
+        self.mark: ResumeMark | None = None
+        """Describes a sample from which another reader reaches those that `read` yields next."""
+        self.length: int | None = None
+        """The shard's length, once its end has been reached."""
+
+    @property
+    def row(self) -> int:
+        """How many samples the shard has read, which is more than `at` if it shuffles them."""
+        return int(getattr(self._shard, "rows_read", self.at))
+
+    def reaches(self, item: Opened) -> bool:
+        """Returns whether the item can be read without going back."""
+        begin = _block_of(item, item.start)
+        if begin is None:
+            return self.at <= item.start
+        return self.at <= begin or self.at - len(self._block) == begin
+
+    def read(self, item: Opened) -> Iterator[Any]:
+        """Yields an item's samples. Raises like `seek`."""
+        self.mark = None
+        for index in itertools.count(item.start, item.step):
+            if item.end is not None and index >= item.end:
+                return
+            if (begin := _block_of(item, index)) is None:
+                self.seek(index, item.mark)
+                if self.mark is None:
+                    self.mark, samples = self._read_marked(1)
+                else:
+                    samples = [*itertools.islice(self, 1)]
+            else:
+                if not self._block or self.at - len(self._block) != begin:
+                    self._read_block(item, begin)
+                samples = self._block[index - begin :][:1]
+                self.mark = self._marks[0] if len(self._marks) > 1 else None
+            if not samples:
+                self.length = self.at
+                return
+            yield samples[0]
+
+    def _read_marked(self, count: int) -> tuple[ResumeMark | None, list[Any]]:
+        at, state = self.at, self.state()
+        samples = [*itertools.islice(self, count)]
+        mark = ResumeMark(at=at, digest=digest_of(samples[0]), state=state) if samples else None
+        return mark, samples
+
+    def _read_block(self, item: Opened, begin: int) -> None:
+        self.seek(begin, item.mark)
+        mark, block = self._read_marked(_BLOCK)
+        order = sorted(range(_BLOCK), key=lambda at: mix(begin + at))
+        self._block = [block[at] for at in order] if len(block) == _BLOCK else block
+        self._marks = [*self._marks[-1:], *filter(None, [mark])]
 
     def seek(self, start: int, mark: ResumeMark | None = None) -> None:
         """Advances to sample `start`. `mark` describes an earlier sample as its reader saw it.
@@ -89,6 +157,7 @@ class ShardCursor:
         assert self._samples is not None
         sample = next(self._samples)
         self.at += 1
+        self._block = []
         return sample
 
     def state(self) -> str:
@@ -119,7 +188,7 @@ class ShardCursor:
         if digest == mark.digest or self._warnings.nondeterministic:
             return
         if digest is None:
-            raise errors.DataError(
+            raise ShardChanged(
                 f"shard {self.number} has only {self.at} samples now, and had more before; a "
                 "job's shards must not change"
             )
@@ -130,7 +199,7 @@ class ShardCursor:
                 "number is tracked; seed it to use each sample once"
             )
             return
-        raise errors.DataError(
+        raise ShardChanged(
             f"sample {mark.at} of shard {self.number} differs from the one that was read before; "
             "a job's shards must not change"
         )
@@ -168,6 +237,15 @@ class ShardCursor:
         if state is not None:
             self._shard.load_state_dict(state)
         self._samples = iter(self._shard)
+
+
+def _block_of(item: Opened, index: int) -> int | None:
+    """Returns the start of the shuffled block that has this sample, or None if none has."""
+    if item.dealt is None:
+        return None
+    first, end = item.dealt
+    begin = index - (index - first) % _BLOCK
+    return begin if end is None or begin + _BLOCK <= end else None
 
 
 class _End:

@@ -33,11 +33,16 @@ class Unopened:
     end: int
 
 
+Dealt = tuple[int, int | None]
+"""The samples [begin, end) of a shard that are dealt to several readers; `end` may be unknown."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Opened:
     """The samples start, start + step, ... of one shard, before `end` if that is known.
 
-    `refused` lists the islands that failed to read from `start`.
+    `refused` lists the islands that failed to read from `start`. Within `dealt`, the indices stand
+    for a slightly other order than the shard's own (see `ShardCursor.read`).
     """
 
     place: int
@@ -46,6 +51,7 @@ class Opened:
     end: int | None = None
     refused: tuple[bytes, ...] = ()
     mark: ResumeMark | None = None
+    dealt: Dealt | None = None
 
     @property
     def size(self) -> int | None:
@@ -90,25 +96,24 @@ class ShardPiece:
 
 
 def merge_pieces(pieces: Iterable[ShardPiece]) -> tuple[ShardPiece, ...]:
-    """Merges consecutive pieces that continue one another, preserving their order."""
+    """Merges the pieces that continue one another, preserving the order of their beginnings."""
     merged: list[ShardPiece] = []
+    ends: dict[tuple[int, int, int], int] = {}
     for piece in pieces:
-        last = merged[-1] if merged else None
-        follows = last is not None and (last.place, last.next, last.step) == (
-            piece.place,
-            piece.start,
-            piece.step,
-        )
-        if last is None or not follows or last.failed:
+        at = ends.pop((piece.place, piece.start, piece.step), len(merged))
+        if at == len(merged):
             merged.append(piece)
         else:
-            merged[-1] = replace(
+            last = merged[at]
+            merged[at] = replace(
                 last,
                 count=last.count + piece.count,
                 length=last.length if piece.length is None else piece.length,
                 failed=piece.failed,
                 mark=piece.mark or last.mark,
             )
+        if not piece.failed:
+            ends[piece.place, piece.next, piece.step] = at
     return tuple(merged)
 
 
@@ -186,8 +191,10 @@ def _subtract_prefix(items: list[Item], piece: ShardPiece, by: bytes) -> ShardPi
 
 
 def lengths_of(pieces: Iterable[ShardPiece]) -> dict[int, int]:
-    """Returns the shard lengths that the pieces reveal, by place."""
-    return {piece.place: piece.length for piece in pieces if piece.length is not None}
+    """Returns the shard lengths that the pieces reveal, by place. Where processes read streams of
+    their own side by side, the shortest counts."""
+    known = [(piece.place, piece.length) for piece in pieces if piece.length is not None]
+    return dict(sorted(known, reverse=True))
 
 
 def trim_to_length(item: Item, lengths: Mapping[int, int]) -> tuple[Item, ...]:
@@ -198,8 +205,11 @@ def trim_to_length(item: Item, lengths: Mapping[int, int]) -> tuple[Item, ...]:
     return (item,) if item.size else ()
 
 
-def split(item: Opened, parts: int) -> tuple[Opened, ...]:
-    """Splits an item's samples round-robin into `parts` items, omitting empty ones."""
+def split(item: Opened, parts: int, *, deals: bool = False) -> tuple[Opened, ...]:
+    """Splits an item's samples round-robin into `parts` items, omitting empty ones. With `deals`,
+    a period in the samples, such as two tasks in turns, does not give each part one kind."""
+    if deals and parts > 1 and item.step == 1:
+        item = replace(item, dealt=(item.start, item.end))
     strided = (
         replace(item, start=item.start + item.step * index, step=item.step * parts)
         for index in range(parts)
@@ -214,14 +224,14 @@ def to_json(item: Item) -> list[Any]:
     mark = item.mark
     mark_fields = [] if mark is None else [mark.at, mark.digest, mark.state]
     refused = [peer.hex() for peer in item.refused]
-    return [item.place, item.start, item.step, item.end, refused, mark_fields]
+    return [item.place, item.start, item.step, item.end, refused, mark_fields, *(item.dealt or ())]
 
 
 def from_json(value: Any) -> Item:
     """Decodes an item. Raises ValueError or TypeError if the value is malformed."""
     if len(value) == 2:
         return Unopened(int(value[0]), int(value[1]))
-    place, start, step, end, refused, mark_fields = value
+    place, start, step, end, refused, mark_fields, *dealt = value
     mark = None
     if mark_fields:
         mark = ResumeMark(
@@ -236,6 +246,7 @@ def from_json(value: Any) -> Item:
         end=None if end is None else int(end),
         refused=tuple(bytes.fromhex(peer) for peer in refused),
         mark=mark,
+        dealt=(int(dealt[0]), None if dealt[-1] is None else int(dealt[-1])) if dealt else None,
     )
 
 

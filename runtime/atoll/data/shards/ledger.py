@@ -63,6 +63,9 @@ class ShardLedger:
     ended: tuple[int, int] = (0, 0)
     """The number of shards of known length, and their total number of samples."""
     lead: bool = False
+    left_out: tuple[int, int] = (0, 0)
+    """In passes that are over: the shards that no island could read to their end, and an estimate
+    of the samples that they had left."""
 
     def items_of(self, peer: bytes, part: int) -> tuple[Item, ...]:
         """Returns a reader's items for the next round."""
@@ -89,6 +92,24 @@ def all_items(ledger: ShardLedger) -> list[Item]:
     return [*ledger.pool, *held, *outgoing]
 
 
+def unreadable(ledger: ShardLedger) -> list[Opened]:
+    """Returns the items that every island has failed to read."""
+    peers = {reader.reader_id[0] for reader in ledger.readers}
+    items = (item for item in ledger.pool if isinstance(item, Opened) and item.refused)
+    return [item for item in items if peers and peers <= {*item.refused}]
+
+
+def left_out(ledger: ShardLedger) -> tuple[int, int]:
+    """Returns `ShardLedger.left_out` including the running pass. The samples are estimated from the
+    shards that have been read to their end, and are 0 if there is none."""
+    items = unreadable(ledger) if ledger.plan and ledger.plan.skips else []
+    mean = ledger.ended[1] // max(1, ledger.ended[0])
+    samples = sum(
+        len(range(item.start, mean if item.end is None else item.end, item.step)) for item in items
+    )
+    return ledger.left_out[0] + len({item.place for item in items}), ledger.left_out[1] + samples
+
+
 def opened(ledger: ShardLedger, plan: ShardPlan, members: Sequence[bytes]) -> ShardLedger:
     """Opens the ledger on a stream and assigns the first pass.
 
@@ -99,7 +120,7 @@ def opened(ledger: ShardLedger, plan: ShardPlan, members: Sequence[bytes]) -> Sh
         raise ValueError(f"a stream needs shards, batch size and steps of at least 1, not {plan}")
     if ledger.plan is None or not ledger.plan.same_order(plan):
         # The pass count continues when the job switches to another stream.
-        ledger = ShardLedger(lead=ledger.lead, passes=epoch(ledger))
+        ledger = ShardLedger(lead=ledger.lead, passes=epoch(ledger), left_out=left_out(ledger))
     return reassigned(replace(ledger, plan=plan), members)
 
 
@@ -234,7 +255,9 @@ def _rebalance(
     balancer.assign_pool()
     if not plan.endless:
         balancer.redistribute()
-    while (
+    free = tuple(Reader(reader_id=queue.reader_id) for queue in queues if not queue.busy)
+    waiting = replace(ledger, pool=tuple(balancer.pool), readers=free)
+    while (plan.skips or not unreadable(waiting)) and (
         balancer.shortfall
         if plan.endless
         else balancer.is_stuck and not balancer.collect_leftovers()
@@ -250,6 +273,8 @@ def _rebalance(
         Reader(reader_id=queue.reader_id, items=tuple(queue.items), outgoing=tuple(queue.outgoing))
         for queue in queues
     )
+    if passes > ledger.passes:
+        ledger = replace(ledger, left_out=left_out(waiting))
     return replace(ledger, passes=passes, pool=tuple(balancer.pool), readers=readers)
 
 
@@ -272,6 +297,7 @@ def ledger_to_json(ledger: ShardLedger) -> dict[str, Any]:
         ],
         "ended": list(ledger.ended),
         "lead": ledger.lead,
+        "left_out": list(ledger.left_out),
     }
 
 
@@ -279,6 +305,7 @@ def ledger_from_json(value: Mapping[str, Any]) -> ShardLedger:
     """Decodes a ledger. Raises ValueError, KeyError or TypeError if the value is malformed."""
     plan = value["plan"]
     shards, samples = value["ended"]
+    unread_shards, unread_samples = value.get("left_out", (0, 0))
     return ShardLedger(
         plan=None if plan is None else ShardPlan(**plan),
         passes=int(value["passes"]),
@@ -296,6 +323,7 @@ def ledger_from_json(value: Mapping[str, Any]) -> ShardLedger:
         ),
         ended=(int(shards), int(samples)),
         lead=bool(value["lead"]),
+        left_out=(int(unread_shards), int(unread_samples)),
     )
 
 

@@ -28,6 +28,11 @@ class ShardPlan:
     """Whether the next pass starts before this one ends, as the sources of a mixture require."""
     weight: float = 1.0
     """The fraction of all samples that this source provides."""
+    width: int = 0
+    """How many shards a reader mixes. 0 stands for one in a job that 0.5 or an earlier release
+    began, which keeps that release's shards."""
+    skips: bool = False
+    """Whether a pass may end without the samples that no island can read."""
     is_stored: bool = False
     """Whether it comes from a checkpoint, so that the script may still change its batches."""
 
@@ -42,6 +47,17 @@ class ShardPlan:
         if self.endless:
             return math.ceil(self.accumulate * self.batch_size * self.weight)
         return self.accumulate * (self.batch_size if self.drop_last else 1)
+
+    def copies(self, islands: int) -> int:
+        """Returns how many islands must read each shard, so that each mixes about `width`."""
+        wanted = (2 * self.width * islands + self.shards) // (2 * self.shards)
+        return max(1, min(islands, wanted)) if self.width > 1 and not self.endless else 1
+
+    def lanes(self, islands: int, readers: int) -> int:
+        """Returns how many shards a reader has open at once. It goes through its shards in equal
+        groups, so that the last are mixed as well as the first."""
+        own = -(-self.shards * self.copies(islands) // max(1, readers))
+        return max(1, self.width) if own <= self.width else -(-own // -(-own // max(1, self.width)))
 
     def same_order(self, other: ShardPlan) -> bool:
         """Returns whether both plans map places to the same shards."""

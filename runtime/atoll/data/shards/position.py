@@ -30,11 +30,18 @@ class StreamPosition:
         self.sources: tuple[ShardLedger, ...] = ()
         self.get_memo: Callable[[], bytes] = bytes
         """Returns this island's memo for the current round. The iterator sets it."""
+        self.is_uneven = False
+        """Whether this island's processes have read streams of their own with unequal lengths."""
         self._lead = lead
 
     @property
     def is_open(self) -> bool:
         return bool(self.sources)
+
+    @property
+    def is_released(self) -> bool:
+        """Whether 0.5 or an earlier release has opened the stream."""
+        return any(one.plan is not None and not one.plan.width for one in self.sources)
 
     @property
     def epoch(self) -> int:

@@ -15,16 +15,18 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data.plan import micro_batches
+from atoll.data.ranks import WHOLE, DataRank
+from atoll.data.shards import ledger as shard_ledgers
 from atoll.data.shards import memo as memos
+from atoll.data.shards.cursor import StreamWarnings
 from atoll.data.shards.feed import ShardFeed
 from atoll.data.shards.interleaver import Interleaver
 from atoll.data.shards.island_channel import FAILED, IslandChannel
 from atoll.data.shards.items import Item, Opened, ShardPiece, merge_pieces, unread
+from atoll.data.shards.stream import Adapted, Shards
 
 if TYPE_CHECKING:
-    from atoll.data.ranks import DataRank
     from atoll.data.shards.ledger import ShardLedger, ShardPlan
-    from atoll.data.shards.source import Shards
 
 _PREFETCH_STEPS = 2
 """The number of steps to prefetch beyond the current one."""
@@ -37,6 +39,15 @@ _RESERVED_BYTES = 1 << 10
 
 _PIECE_BYTES = 16
 """A piece takes about this many bytes in a memo."""
+
+_FEW_FILES = (
+    "this stream mixes its files and has only %d, so %d islands read each of them and keep their "
+    "share; with %d files for each island, every file is read once"
+)
+_UNEVEN = (
+    "the stream has ended in some processes of this island and not in others; the others' further "
+    "batches are left out, so give all processes equally many"
+)
 
 
 class StreamReader:
@@ -60,6 +71,7 @@ class StreamReader:
                 seed=plan.seed,
                 chunk=plan.batch_size,
                 ahead=math.ceil(_PREFETCH_STEPS * self.step_size * plan.weight),
+                skips=plan.skips,
             )
             for source, plan in zip(sources, plans, strict=True)
         ]
@@ -70,8 +82,9 @@ class StreamReader:
         self._used: list[list[ShardPiece]] = [[] for _ in sources]
         self._unsettled: dict[int, memos.PiecesBySource] = {}
         self._turn, self._peer = -1, b""
+        self._warnings = StreamWarnings()
         self._fewest = self.plan.accumulate
-        self.is_closed = False
+        self.is_closed = self.is_uneven = False
         self.steps = 0
         """The number of steps yielded in the current round."""
         self.most_steps = self.plan.steps
@@ -85,7 +98,8 @@ class StreamReader:
     def begin(self, turn: int, peer: bytes, ledgers: Sequence[ShardLedger], settled: int) -> None:
         """Starts a round, unless `turn` is the round that an abandoned iterator already started.
 
-        `settled` is the number of rounds that the ledgers already reflect.
+        `settled` is the number of rounds that the ledgers already reflect. Raises DataError if no
+        island can read a sample, and the job may not skip it.
         """
         if turn == self._turn:
             return
@@ -102,11 +116,21 @@ class StreamReader:
             items: tuple[Item, ...] = ledger.items_of(peer, self.part.index)
             for read in self._unsettled.values():
                 items = unread(items, read[index], peer)
-            source = self._sources[index]
+            source, plan = self._sources[index], ledger.plan or self.plan
+            for item in () if plan.skips else shard_ledgers.unreadable(ledger):
+                raise feed.error_of(item)
             places = (one.place if isinstance(one, Opened) else one.begin for one in items)
             for epoch in sorted({place // source.count for place in places}):
                 source.prepare(feed.seed, epoch)
-            feed.set_items([i for i in items if not (isinstance(i, Opened) and peer in i.refused)])
+                if isinstance(source, Adapted):
+                    source.on_pass(epoch, ledger.passes - 1)
+            islands = len({reader.reader_id[0] for reader in ledger.readers})
+            if plan.copies(islands) > 1 and not self.part.index:
+                self._warnings.once(_FEW_FILES, plan.shards, plan.copies(islands), plan.width)
+            feed.set_items(
+                [i for i in items if not (isinstance(i, Opened) and peer in i.refused)],
+                lanes=plan.lanes(islands, len(ledger.readers)),
+            )
 
     def next_step(self) -> tuple[list[list[Any]], list[int]] | None:
         """Returns this process's batches of the next step, and each batch's island-wide size.
@@ -129,6 +153,9 @@ class StreamReader:
                     "processes that get the same samples read different numbers of them; the "
                     "stream must give the same samples every time"
                 )
+            if count != by_part[index] and self.part == WHOLE:
+                self._warnings.once(_UNEVEN)
+                self.is_uneven = True
             by_part[index] = min(count, by_part[index])
         if min(by_part.values()) < self._min_step_size:
             return None
@@ -220,11 +247,8 @@ class StreamReader:
         self._interleaver.advance(sources)
         samples: dict[int, list[Any]] = {}
         for source, wanted in Counter(sources).items():
-            chunks = self._feeds[source].take(wanted)
-            self._used[source] = list(
-                merge_pieces([*self._used[source], *(chunk.piece for chunk in chunks)])
-            )
-            samples[source] = [sample for chunk in chunks for sample in chunk.samples]
+            samples[source], pieces = self._feeds[source].take(wanted)
+            self._used[source] = list(merge_pieces([*self._used[source], *pieces]))
         if len(samples) == 1:
             return next(iter(samples.values()))
         order = {source: iter(taken) for source, taken in samples.items()}

@@ -1,61 +1,16 @@
-"""The user-facing stream types, and adapters for torch and Hugging Face iterable data sets."""
+"""Tells streams from other data, and finds their shards."""
 
 from __future__ import annotations
 
-import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from atoll import errors
-
-logger = logging.getLogger(__name__)
-
-OpenShard = Callable[[int], Iterable[Any]]
-
-
-class Shards:
-    """A stream of samples, divided into shards of unknown length.
-
-    stream = atoll.Shards(open_shard, count=1024)
-    for batch in session.batches(stream, batch_size=16): ...
-    """
-
-    def __init__(self, open_shard: OpenShard, count: int, *, fingerprint: str = "") -> None:
-        """Defines the stream; no shard is opened yet.
-
-        Args:
-            open_shard: Takes a shard number in [0, count) and returns an iterable that yields the
-                same samples in the same order every time. If the iterable has `state_dict()` and
-                `load_state_dict()`, another process can resume it without rereading the beginning.
-                If it has `set_epoch(epoch)`, that is called with the number of the pass.
-            count: The number of shards.
-            fingerprint: Any text. An island whose fingerprint differs from the job's is refused.
-
-        Raises:
-            MisuseError: `open_shard` is not callable, or `count` is less than 1.
-        """
-        if not callable(open_shard):
-            raise errors.MisuseError(f"open_shard must be a function, not {open_shard!r}")
-        if not isinstance(count, int) or count < 1:
-            raise errors.MisuseError(f"count must be at least 1 shard, not {count!r}")
-        self.count = count
-        self.fingerprint = fingerprint
-        self._open_shard = open_shard
-
-    def __repr__(self) -> str:
-        return f"Shards({self._open_shard!r}, count={self.count})"
-
-    def prepare(self, seed: int, epoch: int) -> None:
-        """Called on the script's thread in each round, before a shard of that pass is opened."""
-
-    def open(self, number: int, epoch: int) -> Iterable[Any]:
-        """Opens shard `number` for pass `epoch`. Exceptions of `open_shard` propagate."""
-        shard = self._open_shard(number)
-        set_epoch = getattr(shard, "set_epoch", None)
-        if callable(set_epoch):
-            set_epoch(epoch)
-        return shard
+from atoll.data.shards.stream import OpenShard as OpenShard
+from atoll.data.shards.stream import Shards as Shards
+from atoll.data.sources.reading import ALONE, Reading
 
 
 class ShardMixture:
@@ -81,56 +36,56 @@ class ShardMixture:
         for source, shards in zip(given, converted, strict=True):
             if shards is None:
                 raise errors.MisuseError(f"a {type(source).__name__} is not a stream of shards")
+        self._given = given
         self.sources = tuple(shards for shards in converted if shards is not None)
         """The streams, each converted to `Shards`, in the order given."""
         self.weights = tuple(weight / math.fsum(parts) for weight in parts)
         """Each source's fraction of the samples. The fractions sum to 1."""
 
 
-def sources_of(data: Any) -> tuple[Sequence[Shards], Sequence[float]] | None:
-    """Returns a stream's sources and their weights, or None if `data` is not a stream."""
-    if isinstance(data, ShardMixture):
-        return data.sources, data.weights
-    shards = shards_of(data)
-    return None if shards is None else ((shards,), (1.0,))
+def is_stream(data: Any, *, is_indexed: bool = False) -> bool:
+    """Returns whether `data` is read by iterating. The length of an IterableDataset may be that of
+    one process's share, so it is a stream even if it has an index, unless the job `is_indexed`."""
+    from torch.utils.data import IterableDataset
+
+    if isinstance(data, Shards | ShardMixture):
+        return True
+    only_iterates = getattr(type(data), "__getitem__", None) is IterableDataset.__getitem__
+    if hasattr(data, "__len__") and not only_iterates:
+        return isinstance(data, IterableDataset) and not is_indexed
+    return hasattr(data, "__iter__")
+
+
+def stream_of(data: Any, reading: Reading) -> Shards | ShardMixture:
+    """Finds the shards of a stream. Raises MisuseError for an iterator, which has none."""
+    from atoll.data.sources import hugging_face, iterables, web_dataset
+
+    if isinstance(data, ShardMixture) and reading.is_released:
+        released = replace(ALONE, is_released=True)
+        return ShardMixture([stream_of(one, released) for one in data._given], data.weights)
+    if isinstance(data, Shards | ShardMixture):
+        return data
+    if hugging_face.is_known(data, reading):
+        sources, weights = hugging_face.sources_of(data, reading)
+        return sources[0] if len(sources) == 1 else ShardMixture(sources, weights)
+    if web_dataset.is_known(data) and not reading.is_released:
+        return web_dataset.shards_of(data, reading)
+    if isinstance(data, Iterator) and not iterables.is_dataset(data):
+        raise errors.MisuseError(
+            f"a {type(data).__name__} can be read only once, so islands cannot divide it; say how "
+            "its shards are opened: atoll.Shards(open_shard, count=...)"
+        )
+    return iterables.of_dataset(data, reading)
 
 
 def shards_of(data: Any) -> Shards | None:
-    """Converts a stream to `Shards`; returns None if `data` is not a stream.
-
-    Raises MisuseError for a plain iterable, which cannot be divided among islands.
-    """
-    if isinstance(data, Shards):
-        return data
-    from torch.utils.data import IterableDataset
-
-    only_iterates = getattr(type(data), "__getitem__", None) is IterableDataset.__getitem__
-    if hasattr(data, "__len__") and not only_iterates:
-        return None
-    if callable(getattr(data, "shard", None)) and hasattr(data, "num_shards"):
-        return _from_hugging_face(data)
-    if isinstance(data, IterableDataset):
-        logger.warning(
-            "every process reads all of this %s and keeps its share, so it must give the same "
-            "samples everywhere; atoll.Shards(open_shard, count=...) divides the reading, too",
-            type(data).__name__,
-        )
-        return Shards(lambda number: data, count=1)
-    if hasattr(data, "__iter__"):
-        raise errors.MisuseError(
-            f"a {type(data).__name__} cannot be divided among islands as it is; say how its shards "
-            "are opened: atoll.Shards(open_shard, count=...), or atoll.Shards(lambda number: data, "
-            "count=1) for one that all islands read through"
-        )
-    return None
+    """Converts a stream to `Shards`, like `stream_of`; returns None if `data` is not a stream."""
+    stream = stream_of(data, ALONE) if is_stream(data) else None
+    return stream if isinstance(stream, Shards) else None
 
 
-def _from_hugging_face(data: Any) -> Shards:
-    """Wraps an `IterableDataset` of Hugging Face's `datasets`, keeping its shards."""
-    count = int(data.num_shards)
-
-    def open_shard(number: int) -> Iterable[Any]:
-        shard: Iterable[Any] = data.shard(num_shards=count, index=number)
-        return shard
-
-    return Shards(open_shard, count)
+def sources_of(data: Any) -> tuple[Sequence[Shards], Sequence[float]] | None:
+    """Returns the sources of a result of `stream_of` and their weights, or None for other data."""
+    if isinstance(data, ShardMixture):
+        return data.sources, data.weights
+    return ((data,), (1.0,)) if isinstance(data, Shards) else None

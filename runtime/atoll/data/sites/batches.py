@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import astuple, dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
@@ -98,6 +98,8 @@ class _Turn:
     trains: bool
     is_stopped: bool
     given_up: list[int]
+    is_outdated: bool
+    """Whether the roster still has a content for data that the script draws anew."""
 
 
 class SiteBatches:
@@ -116,8 +118,10 @@ class SiteBatches:
         claim: Claim,
         steering: Steering,
         limits: sized.Limits,
+        has_changed: Callable[[], bool] = bool,
     ) -> Iterator[Any]:
         """Yields batches until a limit is reached, the job is stopped, or the island must leave.
+        `has_changed` says whether the script has changed its data since the claim was made.
 
         Raises MisuseError, MismatchError or DataError, like the iterators of shared data.
         """
@@ -126,7 +130,7 @@ class SiteBatches:
         wait_s = 0.0 if limits.epochs is None else steering.options.wait_s
         source.begin()
         method.answer(Answer(steering=steering, claim=claim))
-        claimed_at = source.cursor.comebacks()
+        claimed_at, looked_at = source.cursor.comebacks(), None
         while True:
             is_done = limits.counts_work and method.has_reached_limit()
             if claimed_at != source.cursor.comebacks():
@@ -142,7 +146,7 @@ class SiteBatches:
                 if source.end(has_reached_limit=is_done):
                     return
                 continue
-            unknown = claim if turn.site is None else None
+            unknown = claim if turn.site is None or turn.is_outdated else None
             method.answer(Answer(steering=steering, claim=unknown, given_up=tuple(turn.given_up)))
             if steering.marks_rounds:
                 settled = method.round
@@ -154,6 +158,10 @@ class SiteBatches:
                     if any(gather(Topic.SHARE, has_ended)):
                         method.end_round()
                     continue
+            if looked_at not in (None, turn.epoch) and not claim.is_redrawn and has_changed():
+                claim = replace(claim, content="", is_redrawn=True)
+                method.answer(Answer(steering=steering, claim=claim))
+            looked_at = turn.epoch
             if turn.site is None or not turn.trains or steering.stops:
                 method.end_round()
             else:
@@ -196,6 +204,7 @@ class SiteBatches:
             trains=trains,
             is_stopped=roster.last_round is not None and method.running >= roster.last_round,
             given_up=[at for at, away_s in self._away_s(roster).items() if away_s >= wait_s],
+            is_outdated=is_known and claim.is_redrawn and bool(roster.sites[site].data.content),
         )
 
     def _round_batches(

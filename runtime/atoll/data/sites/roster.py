@@ -30,6 +30,8 @@ class Claim:
     streams: tuple[ShardPlan, ...] = ()
     content: contents.Content = ""
     has_weight: bool = False
+    is_redrawn: bool = False
+    """Whether the script changes the data between passes, so that it has no one content."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +175,8 @@ def admitted(roster: Roster, claims: Mapping[bytes, Claim], members: Collection[
         except MismatchError:
             continue
         data = roster.sites[at].data if at < len(roster.sites) else claim
+        if claim.is_redrawn:
+            data = replace(data, content="")
         reader = Reader(peer=peer, site=at, plan=replace(claim.plan, seed=data.plan.seed))
         sites = (*roster.sites[:at], Site(data=data), *roster.sites[at + 1 :])
         roster = replace(roster, sites=sites, readers=(*roster.readers, reader))

@@ -1,0 +1,85 @@
+"""Makes a shard of each file of a stream, and shuffles it as the whole stream was."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from atoll.data.generators import seeded
+from atoll.data.probing import STREAM_SAMPLES
+from atoll.data.shards.stream import Adapted
+from atoll.data.sources.reading import Undividable
+from atoll.data.sources.steadiness import steadiness_of
+
+MIXED = 10
+"""A reader of a shuffled stream mixes this many files, as `datasets` does by default."""
+_MOST_MIXED = 25
+"""It mixes up to so many if a shuffle's buffer holds them whole. Four islands then still read each
+of a hundred files once."""
+
+
+def by_files(
+    rows: Callable[[int, int], Iterable[Any]],
+    count: int,
+    owner: Any,
+    *,
+    buffer: int,
+    lanes: int,
+    workers: int,
+    first: int = 0,
+) -> Adapted:
+    """Returns the shards. Raises Undividable if the rows depend on those that were read before.
+
+    Args:
+        rows: Takes the number of a file and the pass, and returns its rows in order.
+        owner: Refers to the script's code in the stream.
+        buffer: The rows that the script shuffles together; 0 if it does not mix the files.
+        lanes: The files from which it fills that buffer at a time.
+        workers: The workers of the script's loader, each of which reads a file.
+        first: The file by whose rows islands compare their streams.
+    """
+    found = steadiness_of(lambda: rows(first, 0), owner, seeds=False)
+    if found.memory is not None:
+        raise Undividable("a function of this stream remembers earlier rows")
+    if not found.keeps_order:
+        raise Undividable("this stream chooses its rows at random")
+
+    def open_shard(number: int, epoch: int) -> Iterable[Any]:
+        own = rows(number, epoch)
+        return _Shuffled(own, buffer // lanes, f"{epoch} {number}") if buffer > lanes else own
+
+    stream = Adapted(open_shard, count)
+    stream.fields, stream.width = found.fields, MIXED if buffer else max(1, workers)
+    if found.fields and buffer > MIXED * STREAM_SAMPLES:
+        with seeded(0), contextlib.suppress(Exception):  # Its reader reports the error.
+            length = sum(1 for _ in itertools.islice(rows(first, 0), buffer // MIXED))
+            stream.width = min(_MOST_MIXED, buffer // length) if length < buffer // MIXED else MIXED
+    return stream
+
+
+class _Shuffled:
+    """Shuffles rows in a buffer, in the same way on every island."""
+
+    def __init__(self, rows: Iterable[Any], size: int, seed: str) -> None:
+        self._rows, self._size, self._seed = rows, size, seed
+        self.rows_read = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        # Of Python's generator only `random` gives the same numbers in every version.
+        draw, buffer = random.Random(self._seed).random, list[Any]()
+
+        def pick() -> Any:
+            at = int(draw() * len(buffer))
+            buffer[at], buffer[-1] = buffer[-1], buffer[at]
+            return buffer.pop()
+
+        for row in self._rows:
+            self.rows_read += 1
+            buffer.append(row)
+            if len(buffer) >= self._size:
+                yield pick()
+        while buffer:
+            yield pick()

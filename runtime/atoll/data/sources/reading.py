@@ -1,0 +1,36 @@
+"""What a stream's samples depend on, beside the stream. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from atoll.data.ranks import WHOLE, DataRank
+
+WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context", "timeout")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """How the script would read a stream alone."""
+
+    part: DataRank = WHOLE
+    workers: int = 0
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """A DataLoader's further arguments for its workers."""
+    counts_passes: bool = True
+    """Whether the loop may end with a pass. One that counts steps reads an endless stream."""
+    sets_epoch: bool = False
+    """Whether the script's loader calls the stream's `set_epoch`, as Accelerate's do."""
+    is_released: bool = False
+    """Whether 0.5 or an earlier release began the job, whose positions are in its shards."""
+    is_indexed: bool = False
+    """Whether the job reads by index, as 0.5 read a stream that has a length and an index."""
+
+
+ALONE = Reading()
+
+
+class Undividable(Exception):
+    """Names the operator that would change its meaning if each file were read by itself."""

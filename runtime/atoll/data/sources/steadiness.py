@@ -1,0 +1,171 @@
+"""Finds out whether a stream gives the same samples whenever it is read, and what they depend on.
+
+Readers that share a stream count its samples, so they must all see the same ones in the same order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import logging
+import operator
+import types
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from atoll.data.content import Summary
+from atoll.data.generators import KINDS, Saved, generators_of, reachable, seeded
+from atoll.data.probing import STREAM_SAMPLES, summaries_of
+
+logger = logging.getLogger(__name__)
+
+_MAX_COPIED = 1 << 20
+"""A longer container holds data, and is no stream's memory of its reading."""
+_MISSING = object()
+
+
+class Memory:
+    """What a stream's code changes while it is read, such as a count of its passes or the set with
+    which a filter drops duplicates."""
+
+    def __init__(self, owner: Any) -> None:
+        self._generators = [*generators_of(owner)]
+        self._slots: list[tuple[Any, Any]] = []
+        for one in reachable(owner, _is_scripts):
+            if isinstance(one, types.FunctionType):
+                self._slots += [(cell, None) for cell in one.__closure__ or ()]
+                self._slots += [(one.__globals__, name) for name in one.__code__.co_names]
+            elif isinstance(one, list | set | dict | deque):
+                self._slots += [(one, None)] * (len(one) <= _MAX_COPIED)
+            elif not isinstance(one, (type, types.ModuleType, *KINDS)):
+                self._slots += [(vars(one), name) for name in getattr(one, "__dict__", ())]
+        self.first = self.saved()
+
+    def saved(self) -> Any:
+        return Saved(self._generators), [_value_of(*slot) for slot in self._slots]
+
+    def restore(self, saved: Any) -> None:
+        saved[0].restore()
+        for (holder, name), value in zip(self._slots, saved[1], strict=True):
+            if value is _MISSING:
+                continue
+            if name is not None:
+                holder[name] = value
+            elif isinstance(holder, types.CellType):
+                holder.cell_contents = value
+            else:
+                holder.clear()
+                (holder.update if isinstance(holder, set | dict) else holder.extend)(value)
+
+    def keep_changed(self) -> None:
+        """Forgets all that reading has not changed, which is the script's to change."""
+        pairs = zip(self._slots, self.first[1], strict=True)
+        changed = [(slot, value) for slot, value in pairs if _has_changed(*slot, value)]
+        self._slots = [slot for slot, _ in changed]
+        self.first = self.first[0], [value for _, value in changed]
+
+
+class State:
+    """Like `Memory`, for a stream that has `state_dict` and `load_state_dict`."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+        self.first = self.saved()
+
+    def saved(self) -> Any:
+        return copy.deepcopy(self._owner.state_dict())
+
+    def restore(self, saved: Any) -> None:
+        self._owner.load_state_dict(copy.deepcopy(saved))
+
+
+def has_state(data: Any) -> bool:
+    return hasattr(data, "state_dict") and hasattr(data, "load_state_dict")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Steadiness:
+    """What the first samples of a stream have shown."""
+
+    fields: Mapping[str, Summary] = field(default_factory=dict)
+    """The summaries of the fields that are the same on every read."""
+    draws: bool = False
+    """Whether it draws from the global generators. The other attributes hold if they are seeded."""
+    memory: Memory | State | None = None
+    """Set if the samples depend on earlier reads. The other attributes hold if it is restored."""
+    keeps_order: bool = True
+    """Whether the samples come in one order, although they may be augmented at random."""
+
+
+def steadiness_of(
+    rows: Callable[[], Iterable[Any]], owner: Any, *, seeds: bool = True
+) -> Steadiness:
+    """Reads the first of `rows` two to four times. `owner` refers to the script's code in them.
+    Unless `seeds`, the global generators differ between the reads."""
+    numbers, draws = itertools.count(), False
+
+    def read() -> list[Any]:
+        nonlocal draws
+        with seeded(0 if seeds else next(numbers)):
+            before = Saved()
+            samples = [*itertools.islice(rows(), STREAM_SAMPLES)]
+            draws |= before.have_drawn
+        return samples
+
+    try:
+        memory = Memory(owner)
+        state = State(owner) if has_state(owner) else None
+        samples = read()
+        first, second = summaries_of(samples), summaries_of(read())
+        memory.keep_changed()
+        found: Memory | State | None = None
+        ways: list[Memory | State] = [memory] if state is None else [state, memory]
+        for one in ways:
+            if first != second:
+                one.restore(one.first)
+                again = summaries_of(read())
+                if len(_common(first, again)) > len(_common(first, second)):
+                    found, second = one, again
+        if back := found or state:
+            back.restore(back.first)
+    except Exception as error:  # noqa: BLE001 - The user's code. Its reader reports the error.
+        logger.debug("the stream's first samples cannot be read: %r", type(error))
+        return Steadiness()
+    fields, backwards = _common(first, second), summaries_of(reversed(samples))
+    return Steadiness(
+        fields=fields,
+        draws=draws,
+        memory=found,
+        keeps_order=first == second or any(backwards[name] != one for name, one in fields.items()),
+    )
+
+
+def _common(first: Mapping[str, Summary], second: Mapping[str, Summary]) -> dict[str, Summary]:
+    return {name: one for name, one in first.items() if second.get(name) == one}
+
+
+def _is_scripts(one: Any) -> bool:
+    """Other threads change the objects of a session, a logger or a model at any time."""
+    module = one.__module__ if isinstance(one, types.FunctionType) else type(one).__module__
+    return not str(module).startswith(("atoll.", "logging", "threading", "torch.nn", "torch.optim"))
+
+
+def _value_of(holder: Any, name: str | None) -> Any:
+    if name is not None:
+        return holder.get(name, _MISSING)
+    if isinstance(holder, types.CellType):
+        with contextlib.suppress(ValueError):  # The variable has no value yet.
+            return holder.cell_contents
+        return _MISSING
+    return dict(holder) if isinstance(holder, dict) else [*holder]
+
+
+def _has_changed(holder: Any, name: str | None, before: Any) -> bool:
+    now = _value_of(holder, name)
+    if name is not None or isinstance(holder, types.CellType):
+        return now is not before
+    items = (one.values() if isinstance(one, dict) else one for one in (now, before))
+    return len(now) != len(before) or not all(map(operator.is_, *items))

@@ -1,0 +1,106 @@
+"""Divides a pipeline of the library `webdataset` by its tar files."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+from atoll.data.shards.stream import Adapted
+from atoll.data.sources.files import MIXED, by_files
+from atoll.data.sources.iterables import as_one_shard
+from atoll.data.sources.reading import Reading, Undividable
+
+_OPENS = {"StreamingOpen", "FileCache", "url_opener", "tarfile_samples", "cached_tarfile_samples"}
+_BY_SAMPLE = {
+    *("tar_file_expander", "group_by_keys", "_map", "_select", "_decode", "_xdecode", "_rename"),
+    *("_map_dict", "_to_tuple", "_map_tuple", "_extract_keys", "_rename_keys", "_associate"),
+    *("_unbatched", "_unlisted", "_log_keys"),
+}
+_SHUFFLES = {"_shuffle", "detshuffle"}
+_DIVIDES = {"split_by_node", "split_by_worker", "single_node_only"}
+_CHECKS = {"check_empty", "non_empty"}
+
+
+def is_known(data: Any) -> bool:
+    """Returns whether `data` is a pipeline that is read by the library's own code."""
+    methods = (getattr(type(data), name, None) for name in ("__iter__", "iterator", "iterator1"))
+    return all(getattr(one, "__module__", "") == "webdataset.pipeline" for one in methods)
+
+
+def shards_of(data: Any, reading: Reading) -> Adapted:
+    """Returns a shard for each file, or else one for all."""
+
+    def whole(why: str = "this pipeline gives each process other files") -> Adapted:
+        owner = [
+            one for one in data.pipeline if _kind_of(one) not in ("detshuffle", "ResampledShards")
+        ]
+        return as_one_shard(lambda epoch: _seeded(data, epoch), owner, reading, "WebDataset", why)
+
+    try:
+        stream = _divided(data, reading)
+    except Undividable as error:
+        return whole(str(error))
+    stream.whole = whole
+    return stream
+
+
+def _divided(data: Any, reading: Reading) -> Adapted:
+    source, *stages = data.pipeline
+    is_endless = data.repetitions == sys.maxsize or getattr(source, "nshards", 0) == sys.maxsize
+    is_cut = data.repetitions != 1 and data.nsamples > 0
+    if _kind_of(source) not in ("SimpleShardList", *["ResampledShards"] * is_endless):
+        raise Undividable(f"{type(source).__name__} chooses the files of this pipeline")
+    if (is_endless or is_cut) and reading.counts_passes:
+        raise Undividable("an epoch of this pipeline does not end with its files")
+    kept, buffer, is_open = [], 0, False
+    for stage in stages:
+        kind = _kind_of(stage)
+        is_open |= kind in _OPENS
+        if kind in _OPENS or (kind in _BY_SAMPLE and is_open):
+            kept.append(stage)
+        elif kind in _SHUFFLES and is_open:
+            size = stage.bufsize if kind == "detshuffle" else stage.kw.get("bufsize")
+            buffer += size or next(iter(stage.args), 1000)
+        elif kind not in _SHUFFLES | _DIVIDES | _CHECKS:
+            function = getattr(stage, "f", stage)
+            name = getattr(function, "__name__", type(function).__name__).lstrip("_")
+            raise Undividable(f"the stage {name} of this pipeline reaches across its files")
+    urls = [*source.urls] * (1 if is_endless else data.repetitions)
+
+    def rows(number: int, epoch: int) -> Iterable[Any]:
+        one: Any = copy.copy(data)
+        one.pipeline, one.repetitions = [[{"url": urls[number]}], *kept], 1
+        yield from one
+
+    stream = by_files(rows, len(urls), kept, buffer=buffer, lanes=MIXED, workers=reading.workers)
+    # A command that fetches the file may have secrets among its other words.
+    stream.name = lambda number: next(
+        (w for w in urls[number].split() if "://" in w),
+        "" if urls[number].startswith("pipe:") else urls[number],
+    )
+    return stream
+
+
+def _kind_of(stage: Any) -> str:
+    """Returns the name of a stage's function or class if it is the library's, or else ""."""
+    made = stage.f if type(stage).__name__ == "FilterFunction" else stage
+    made = made if hasattr(made, "__name__") else type(made)
+    return str(made.__name__) if str(made.__module__).startswith("webdataset.") else ""
+
+
+def _seeded(data: Any, epoch: int) -> Any:
+    """Copies a pipeline for one pass, with seeds in place of those from the clock."""
+    twin = copy.copy(data)
+    twin.pipeline = []
+    selects = data.nsamples > 0 or not all(map(_kind_of, data.pipeline))
+    for stage in data.pipeline:
+        kind = _kind_of(stage)
+        own = copy.copy(stage) if kind in (*_SHUFFLES, "ResampledShards") else stage
+        if kind == "_shuffle" and (stage.kw.get("seed") is None or not selects):
+            own.kw = {**stage.kw, "rng": None, "seed": epoch}
+        elif kind in ("detshuffle", "ResampledShards"):
+            own.epoch, own.deterministic = epoch - 1, True
+        twin.pipeline.append(own)
+    return twin

@@ -1,0 +1,132 @@
+"""A job reads the samples that the script's own loader gives alone, from few bytes more."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+pytest.importorskip("datasets", reason="pip install datasets")
+pytest.importorskip("webdataset", reason="pip install webdataset")
+pytest.importorskip("torchdata", reason="pip install torchdata")
+
+import stream_bytes
+from compare_pipelines import compare, layout_of
+from pipelines import Pipeline, composed, paths, stream
+from simulated_job import Given, Job, Layout
+
+from atoll import errors
+from atoll.data.shards.ledger import left_out
+from atoll.data.shards.source import stream_of
+from atoll.data.sources.reading import Reading
+from variants import full
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
+
+ROUGH = Layout(islands=2, processes=2, epochs=2, lead=True, faults=0.1)
+FILES = "stream('json', range(8), 24)"
+HALVES = "[stream('json', range(4), 24), stream('json', range(4, 8), 24)]"
+
+
+@pytest.mark.parametrize(
+    ("source", "way"),
+    [
+        (f"{FILES}.skip(50)", "divided"),
+        (f"{FILES}.shuffle(seed=1, buffer_size=40).skip(30)", "divided"),
+        (f"{FILES}.shuffle()", "divided"),
+        (f"by_node({FILES}.skip(9), rank, world)", "divided"),
+        (f"{FILES}.take(120)", "read by all"),
+        (f"{FILES}.map(packed, batched=True, batch_size=20)", "read by all"),
+        (f"{FILES}.filter(lambda row, at: at % 3, with_indices=True)", "read by all"),
+        (f"hf.interleave_datasets({HALVES})", "read by all"),
+        ("Own(6, 40, shuffle='counted')", "read by all"),
+        ("Indexed(6, 40, rank=rank, world=world)", "read by all"),
+        full("Own(6, 40, shuffle='torch')", "read by all"),
+    ],
+)
+def test_a_stream_gives_its_samples_through_faults(source, way):
+    pipeline = Pipeline(source=source, is_by_rank="rank" in source, sets_epoch=True)
+    assert compare(pipeline, ROUGH) == way
+
+
+def test_held_out_rows_stay_out_unless_the_script_sets_the_epoch():
+    """Another epoch shuffles by another seed, and so skips other rows."""
+    pipeline = Pipeline(source=f"{FILES}.shuffle(seed=1, buffer_size=40).skip(30)")
+    assert compare(pipeline, replace(ROUGH, epochs=3)) == "divided"
+
+
+def test_a_filter_that_remembers_its_rows_sees_all_of_them():
+    pipeline = Pipeline(source=f"{FILES}.filter(unique())")
+    assert compare(pipeline, replace(ROUGH, epochs=1)) == "read by all"
+
+
+@pytest.mark.parametrize("source", ["Own(6, 40, shuffle='clock')", f"{FILES}.shuffle().take(90)"])
+def test_a_stream_whose_order_cannot_be_repeated_is_refused(source):
+    with pytest.raises(errors.MisuseError, match=r"cannot divide this data: .*(Own|take).* seed"):
+        Job(Pipeline(source=source).given, Layout()).run()
+
+
+def test_a_loop_that_counts_steps_reads_interleaved_streams_by_files_in_their_proportions(caplog):
+    parts = "[stream('json', range(20), 24), stream('json', range(20, 40), 24)]"
+    pipeline = Pipeline(source=f"hf.interleave_datasets({parts}, [0.8, 0.2]).repeat(None)")
+    job = Job(pipeline.given, Layout(steps=5, rounds=8)).run()
+    assert [one.plan.shards for one in job.position.sources] == [20, 20]
+    assert {sum(row["id"] < 20_000 for row in one) for one in job.epochs[0]} == {16}
+    assert "in their proportions" in caplog.text
+
+
+@pytest.mark.parametrize("seed", [*range(8), *map(full, range(8, 60))])
+def test_a_composed_pipeline_gives_its_samples(seed):
+    compare(composed(seed), layout_of(seed), seed)
+
+
+@pytest.mark.parametrize("name", ["skip, shuffled", *map(full, ["split by node", "WebDataset"])])
+def test_eight_processes_read_little_more_than_one(name, tmp_path):
+    pipeline = stream_bytes.pipeline_of(name, "json", 100, str(tmp_path))
+    one, rows = stream_bytes.alone(pipeline, str(tmp_path))
+    job, trained = stream_bytes.simulated(pipeline, str(tmp_path), lead=True, slowest=0.6)
+    assert one <= job <= 1.5 * one
+    assert trained <= rows
+    assert (rows - trained).total() < 2
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_broken_line_is_named_by_its_file_and_row_without_its_text(tmp_path, shuffles):
+    files = paths("json", range(30), 24, str(tmp_path))
+    with open(files[17]) as file:
+        lines = file.readlines()
+    with open(files[17], "w") as file:
+        file.writelines([*lines[:5], '{"id": secret}\n', *lines[5:]])
+    data = stream("json", range(30), 24, str(tmp_path))
+    given = Given(dataset=data.shuffle(seed=0) if shuffles else data)
+    with pytest.raises(errors.DataError, match=f"{files[17]} cannot be read at row 6 ") as raised:
+        Job(lambda *_: given, Layout(islands=3)).run()
+    assert "secret" not in str(raised.value)
+    job = Job(lambda *_: given, Layout(islands=3, skips=True)).run()
+    trained = Counter(row["id"] // 1000 for one in job.epochs[0] for row in one)
+    assert sorted(trained) == [*range(17), *range(18, 30)]
+    shards, samples = left_out(job.position.sources[0])
+    assert (shards, samples) == (1, pytest.approx(24, abs=4))
+
+
+def test_a_generator_of_samples_is_not_named_by_them():
+    import datasets
+
+    def rows(texts):
+        yield from map(json.loads, texts)
+
+    data = datasets.IterableDataset.from_generator(rows, gen_kwargs={"texts": ["{}", "secret"]})
+    with pytest.raises(errors.DataError, match=r"^shard 1 cannot be read at row 1 \(JSON"):
+        Job(lambda *_: Given(dataset=data), Layout(islands=1)).run()
+
+
+def test_a_job_of_an_earlier_release_keeps_its_shards_and_says_so():
+    data = stream("json", range(8), 24).shuffle(seed=3, buffer_size=9)
+    released = stream_of(data, Reading(is_released=True))
+    for number in (0, 5):
+        shard = data.shard(num_shards=8, index=number)
+        shard.set_epoch(1)
+        assert [*released.open(number, 1)] == [*shard]
+    assert "an earlier release began this job" in released.notice
