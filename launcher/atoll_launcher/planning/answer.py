@@ -338,16 +338,18 @@ def _to_fit(question: Question, found: Fit) -> str:
     node, shape = replace(question.site.node, host_bytes=math.inf), question.shape
     if found.gpu_bytes <= node.usable_bytes:
         return f"hosts with {gib(found.host_bytes)} of memory"
-    step = replace(question.step, recomputes=True, is_sharded=True)
+    zero = None if question.step.zero is None else 3
+    step = replace(question.step, recomputes=True, is_sharded=True, zero=zero)
+    sharding = "FSDP2" if zero is None else "ZeRO-3"
     if auto_fit(shape, node, step).fits:
-        return "FSDP2 instead of --ddp"
+        return "FSDP2 instead of --ddp" if zero is None else "ZeRO-3 and recomputed activations"
     for tokens in (step.tokens >> shift for shift in range(1, step.tokens.bit_length() - 9)):
         if auto_fit(shape, node, replace(step, tokens=tokens)).fits:
-            sharded = ", FSDP2" * (not question.step.is_sharded)
+            sharded = f", {sharding}" * (not question.step.is_sharded or zero != question.step.zero)
             return f"passes of {tokens:,} tokens (--length){sharded} and recomputed activations"
     for gpus in (node.gpus << shift for shift in range(1, 8)):
         if auto_fit(shape, replace(node, gpus=gpus), step).fits:
-            return f"{gpus:,} such GPUs at each site with FSDP2, or larger ones"
+            return f"{gpus:,} such GPUs at each site with {sharding}, or larger ones"
     return "GPUs with more memory"
 
 

@@ -159,6 +159,8 @@ from atoll.system.options import PLANS
 )
 @click.option("--recompute", is_flag=True, help="Layers recompute their activations.")
 @click.option("--ddp", is_flag=True, help="GPUs hold the whole model, without FSDP2.")
+@click.option("--zero", type=int, metavar="STAGE", help="GPUs use DeepSpeed's ZeRO 0 to 3.")
+@click.option("--offload", is_flag=True, help="With --zero: the optimizer is on the host.")
 @click.option(
     "--outside-params", metavar="N", help="Parameters outside the blocks, such as embeddings."
 )

@@ -16,7 +16,7 @@ from atoll_launcher.settings import option_name
 from atoll_launcher.units import MAX_TOKENS, parse_count
 
 _FAULTS = ("mtbf", "restart", "speeds", "pause")
-_OF_GPUS = ("pass_tokens", "vocabulary", "recompute", "ddp")
+_OF_GPUS = ("pass_tokens", "vocabulary", "recompute", "ddp", "zero", "offload")
 _OF_A_RUN = ("gpus", "tokens", "batch", "length", "mfu", "rehearsal", "trained", "lora", "base")
 _OF_METHODS = ("method", "codec", "plan", "every", "overlap", "fragment_layers", "kept", "bits")
 _LARGEST_PASS = 1 << 20

@@ -172,7 +172,13 @@ def step_of(options: Mapping[str, Any], shape: Shape, length: int) -> Step:
     base = options["base"] or ("bf16" if trained <= _ADAPTER_SHARE * shape.params else "fp32")
     if options["base"] is not None and trained >= shape.params:
         raise MisuseError("--base is for frozen weights; add --lora RANK or --trained N")
+    if (zero := options["zero"]) not in (None, 0, 1, 2, 3) or (zero is not None and options["ddp"]):
+        raise MisuseError("--zero takes DeepSpeed's stage, from 0 to 3, and replaces --ddp")
+    if options["offload"] and not zero:
+        raise MisuseError("--offload is ZeRO's; add --zero 1, 2 or 3")
     return Step(
+        zero=zero,
+        offloads=options["offload"],
         frozen_bytes=FROZEN_BYTES[base],
         tokens=tokens,
         vocabulary=shape.vocabulary,
@@ -243,6 +249,8 @@ def _verdict(job: Job, choice: MethodChoice, node: Node, step: Step) -> str:
     half, gpus = -(-step.tokens // 2), replace(node, host_bytes=math.inf)
     remedies = {
         "FSDP2 (no --ddp)": replace(step, is_sharded=True),
+        "--zero 3": step if step.zero is None else replace(step, zero=3),
+        "--offload": replace(step, offloads=bool(step.zero)),
         f"--pass-tokens {half}": replace(step, tokens=half),
         "--recompute": replace(step, recomputes=True),
     }

@@ -430,6 +430,7 @@ def _describe_model(shape: Shape, step: Step) -> str:
 
 def _describe_site(site: Site, step: Step, length: int) -> str:
     sharing = "FSDP2" if step.is_sharded else "DDP"
+    sharing = sharing if step.zero is None else f"ZeRO-{step.zero}{' with offload' * step.offloads}"
     parts = [f"{site.name} a site", *[sharing] * (site.node.gpus > 1), "AdamW", "bf16"]
     parts.append(f"sequences of {length:,} tokens (--length)")
     if step.recomputes:

@@ -60,6 +60,7 @@ class WeightCopies:
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
         """Surrounds a block that gives the parameters other values and then restores them."""
+        self.weights.meet()
         scales = [(weight, weight._precomputed_scale) for weight in self._float8_weights()]
         self._drop_derived()
         try:

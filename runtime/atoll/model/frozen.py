@@ -7,7 +7,7 @@ peft has replaced by a trained copy, such as a new head, may differ as long as n
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MismatchError
@@ -99,6 +99,10 @@ class FrozenWatch:
                     self._differing.setdefault(module, name)
                     module.register_forward_pre_hook(self._called.__setitem__)
         return digests
+
+    def forget(self, names: Collection[str]) -> None:
+        """Stops watching parameters that atoll itself has written to."""
+        self._samples = {name: one for name, one in self._samples.items() if name not in names}
 
     def check(self) -> None:
         """Compares at calls 1, 2, 4, 8 and so on, because reading waits for the accelerator.

@@ -200,7 +200,8 @@ class TrainerRounds:
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
         """
-        _held, optimizer = adopt(model, optimizer)
+        weights, optimizer = adopt(model, optimizer)
+        weights.leave_schedule()
         self.over, self.epoch, self._steering = False, 0, None
         self._committed_at, self._losses, self._is_cut_short = -1, [], False
         self.repeats, self._stride, self._steps_before, self._rounds_ended = 1, 1, 0, 0

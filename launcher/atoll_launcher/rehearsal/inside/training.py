@@ -15,7 +15,10 @@ import numpy as np
 import torch
 
 from atoll import errors
-from atoll.model.tensors import is_wrapper, local_of, plain_name, sample_of
+from atoll.model.tensors import is_wrapper, local_of, parameters_of, plain_name, sample_of
+from atoll.model.weights.finding import weights_of
+from atoll.model.weights.plain import OUTSIDE
+from atoll.storage.checkpoint.pieces import is_piece, whole_numel
 
 _WATCHED = 32
 """So many trained tensors are sampled to see whether they move."""
@@ -34,7 +37,7 @@ class Training:
             method._ddp.module if self._is_replica else self._engine.script.model
         )
         self.number: int = self._session.training.number
-        self._trained = {k: v for k, v in self._model.named_parameters() if v.requires_grad}
+        self._trained = {k: v for k, v in parameters_of(self._model).items() if v.requires_grad}
         devices = (local_of(one).device for one in self._trained.values())
         self._device = next((one for one in devices if one.type == "cuda"), None)
         watched = [*self._trained][:: max(1, len(self._trained) // _WATCHED)]
@@ -51,17 +54,17 @@ class Training:
         """Returns the method, the model's size and shape, and its accelerator."""
         modules = list(self._model.modules())
         stacks = [one for one in modules if isinstance(one, torch.nn.ModuleList) and len(one)]
-        layers = max(stacks, key=_size, default=torch.nn.ModuleList())
+        layers = max(stacks, key=self._size, default=torch.nn.ModuleList())
         embeddings = [one.num_embeddings for one in modules if isinstance(one, torch.nn.Embedding)]
         device = self._device and torch.cuda.get_device_properties(self._device)
         return {
             "method": "replicas" if self._is_replica else type(self.method).__name__,
-            "params": _size(self._model),
-            "trained_params": sum(one.numel() for one in self._trained.values()),
+            "params": self._size(self._model),
+            "trained_params": sum(map(whole_numel, self._trained.values())),
             "layers": len(layers),
-            "layer_params": _size(layers),
+            "layer_params": self._size(layers),
             "vocabulary": max(embeddings, default=0),
-            "is_sharded": any(local_of(one) is not one for one in self._trained.values()),
+            "is_sharded": any(map(is_piece, self._trained.values())),
             "gpu": device and device.name,
             "gpu_bytes": device and device.total_memory,
         }
@@ -108,12 +111,17 @@ class Training:
         """Returns what an export of the job's last round must hold."""
         is_replica = self._is_replica
         shared = self._trained if is_replica else self.method.named_outer_parameters()
+        shared = {name: one for name, one in shared.items() if not name.startswith(OUTSIDE)}
         return {
             "round": self._engine.round,
             "url": self._session.settings.checkpoint_url,
             "is_identical": is_replica or self.method.consistency == "identical",
             "sums": {plain_name(name): bit_sum(local_of(one)) for name, one in shared.items()},
         }
+
+    def _size(self, module: torch.nn.Module) -> int:
+        hidden = weights_of(self._model).hidden()
+        return sum(whole_numel(hidden.get(id(one), one)) for one in module.parameters())
 
 
 def bit_sum(tensor: torch.Tensor) -> tuple[int, int]:
@@ -123,10 +131,6 @@ def bit_sum(tensor: torch.Tensor) -> tuple[int, int]:
     """
     values = tensor.detach().to("cpu", torch.float32).contiguous().numpy().reshape(-1)
     return values.size, int(values.view(np.uint32).sum(dtype=np.uint64))
-
-
-def _size(module: torch.nn.Module) -> int:
-    return sum(one.numel() for one in module.parameters())
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

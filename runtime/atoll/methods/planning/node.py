@@ -26,6 +26,8 @@ _SAVED_PER_WIDTH = 41
 the feed-forward network."""
 _BYTES_PER_LOGIT = 12
 """The backward pass begins with the log-softmax, its gradient and the logits' gradient in fp32."""
+_BUCKET_PARAMS = 500_000_000
+"""DeepSpeed's default `reduce_bucket_size`. It holds two buckets of 16 bits."""
 _DRIVER_BYTES = 2 << 30
 """CUDA's context and NCCL's buffers lie outside torch's allocator."""
 _USABLE = 0.95
@@ -54,6 +56,8 @@ class Step:
         tokens: The tokens of one forward pass in one process.
         recomputes: Whether each layer's activations are computed again in the backward pass.
         is_sharded: FSDP2, or else DistributedDataParallel.
+        zero: DeepSpeed's stage, which replaces both. The weights have 16 bits, and fp32 masters.
+        offloads: Whether ZeRO keeps the masters and the optimizer's state on the host.
         trained_share: The part of the parameters that is not frozen.
         frozen_bytes: The size of a frozen parameter. Below 4, a step makes no bf16 copy of it.
         active_share: The part of a layer that a token passes, which is less than 1 with experts.
@@ -64,6 +68,8 @@ class Step:
     vocabulary: int = 128_256
     recomputes: bool = False
     is_sharded: bool = True
+    zero: int | None = None
+    offloads: bool = False
     trained_share: float = 1.0
     frozen_bytes: float = 4.0
     active_share: float = 1.0
@@ -119,15 +125,8 @@ def auto_choice(fragments: int) -> MethodChoice:
 def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
     """Predicts a method with `outer_device="cuda"`. Like the runtime, it keeps less of the outer
     state on an accelerator that is too small."""
-    is_replicated = node.gpus > 1 and not step.is_sharded
-    # DistributedDataParallel's buckets are one more copy of the gradients.
-    each = step.trained_share * (20 if is_replicated else 16)
-    each += (1 - step.trained_share) * step.frozen_bytes
-    training = job.params * (each if is_replicated else each / node.gpus)
-    if step.frozen_bytes < 2:  # Quantization leaves embeddings and head in bf16.
-        training += (
-            (2 - step.frozen_bytes) * job.outside_params / (1 if is_replicated else node.gpus)
-        )
+    is_replicated = node.gpus > 1 and (not step.is_sharded if step.zero is None else not step.zero)
+    training, offloaded = _training_bytes(job, node, step)
     transient = _step_bytes(job, node, step)
     if step.trained_share < 1:
         job = replace(job, params=math.ceil(step.trained_share * job.params), outside_params=0)
@@ -135,8 +134,9 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
         job, params=-(-job.params // node.gpus), outside_params=job.outside_params // node.gpus
     )
     states = ["resident", "paged" if choice.method in IN_CHUNKS else "host"]
-    for state in states[1:] if largest_share(job, choice) < 1 or choice.sends_phi else states:
-        outer = outer_bytes(choice, share, state)
+    states = states[1:] if largest_share(job, choice) < 1 or choice.sends_phi else states
+    for state in ["host"] if step.offloads else states:
+        outer = 0.0 if step.offloads else outer_bytes(choice, share, state)
         if is_replicated and state != "host":  # a buffer for the other processes' slices
             outer += 4 * share.params
         if (total := training + transient + outer) <= node.usable_bytes:
@@ -147,7 +147,7 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
     # A stop may copy again while a checkpoint is written. Exchanges are kept for absent islands up
     # to the size of a version, and the kept objects for joiners from two rounds.
     files = 2 * copy + job.params * version + 2 * step.kept_bytes
-    host = job.params * (needed + 8 * is_replicated)
+    host = job.params * (needed + 8 * is_replicated) + offloaded
     return Fit(
         state=state,
         training_bytes=training,
@@ -163,11 +163,26 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
     )
 
 
+def _training_bytes(job: Job, node: Node, step: Step) -> tuple[float, float]:
+    """Returns the parameters, gradients and moments on one accelerator, and all on the host."""
+    trained, frozen, offloaded = step.trained_share * job.params, step.frozen_bytes, 0.0
+    if step.zero is None:  # DistributedDataParallel's buckets are one more copy of the gradients.
+        among = node.gpus if step.is_sharded else 1
+        each = 20.0 if among < node.gpus else 16 / among
+    else:  # Stage 1 divides masters and moments, 2 gradients too, and 3 weights (arXiv 1910.02054).
+        state, gradients, among = (node.gpus if step.zero >= stage else 1 for stage in (1, 2, 3))
+        each, frozen = 2 / among + 2 / gradients + 12 / state * (not step.offloads), min(frozen, 2)
+        offloaded = 18 * trained * step.offloads  # with fp32 gradients, and a buffer of 16 bits
+    rest = frozen * (job.params - trained)
+    rest += max(0, 2 - frozen) * job.outside_params  # Quantization leaves them in bf16.
+    return each * trained + rest / among, offloaded
+
+
 def _step_bytes(job: Job, node: Node, step: Step) -> float:
     """Returns the largest of three moments: the backward pass's start, its end, and the update."""
     layer = (job.params - job.outside_params) / job.layers
     width = math.sqrt(step.active_share * layer / _PARAMS_PER_SQUARE)
-    is_autocast = node.gpus == 1 or not step.is_sharded
+    is_autocast = step.zero is None and (node.gpus == 1 or not step.is_sharded)
     # Under autocast the residual stream is fp32, and each projection keeps its own bf16 input.
     each, kept = _SAVED_PER_WIDTH + 10 * is_autocast, 4 if is_autocast else 2
     saved = each + kept * job.layers if step.recomputes else each * job.layers
@@ -178,6 +193,10 @@ def _step_bytes(job: Job, node: Node, step: Step) -> float:
         return max(activations + 2 * copied, 4 * trained * job.params)
     # The embeddings and two layers are gathered in bf16. Gradients are reduced from an fp32 copy.
     gathered = 2 * (job.outside_params + 2 * layer)
+    if step.zero is not None:  # The update has fp32 gradients of the masters.
+        buckets = 4 * min(_BUCKET_PARAMS, trained * job.params)
+        updated = 4 * trained * job.params / (node.gpus if step.zero else 1) * (not step.offloads)
+        return max(activations + buckets + gathered * (step.zero == 3), updated)
     reduced, updated = 6 * (job.outside_params + layer), 4 * job.params / node.gpus
     return max(activations + gathered, trained * max(reduced, updated))
 

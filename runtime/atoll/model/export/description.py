@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from atoll.errors import MisuseError
+from atoll.model.added_rows import Rows
 from atoll.model.buffers import MAX_BYTES
 from atoll.model.export import flat_parameters, meaning, sentence_modules
 from atoll.model.frozen import digest_of, replaced_in
@@ -70,8 +71,15 @@ def is_inside(name: str) -> bool:
 class Description:
     """Describes a model as it is when training begins."""
 
-    def __init__(self, model: torch.nn.Module, frozen: Mapping[str, str], *, shard: int) -> None:
-        """`frozen` has the digests of the parameters that checkpoints do not hold."""
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        frozen: Mapping[str, str],
+        *,
+        shard: int,
+        added: Rows | None = None,
+    ) -> None:
+        """`frozen` has the digests of the parameters of which checkpoints hold only `added`."""
         self._modules = list(model.modules())
         self._has_files = shard == 0
         self._files: dict[str, bytes] = {}
@@ -86,6 +94,8 @@ class Description:
         unused = replaced_in(model)  # They may differ between islands, and no export needs them.
         if frozen := {name: digest for name, digest in frozen.items() if name not in unused}:
             self._facts["frozen"] = list(_frozen_pieces(model, frozen, segments))
+        if added:
+            self._facts["added"] = added
         if ties := _ties_of(model) | flat_parameters.ties_of(model):
             self._facts["ties"] = ties
         buffers = buffers_of(model)

@@ -37,7 +37,8 @@ def write_model(trained: Trained, blueprint: Blueprint, base: Base, folder: Path
     """Writes a whole model, and returns how many of its tensors are the base's."""
     model = blueprint.empty()
     if untrained := put_trained(model, trained):
-        model, absent = blueprint.load(base, _frozen_dtype(trained), dequantize=True)
+        dtype, grows = _frozen_dtype(trained), bool(trained.added)
+        model, absent = blueprint.load(base, dtype, dequantize=True, grows=grows)
         untrained = put_trained(model, trained)
         check_untrained(model, untrained, trained, base, absent)
     _save_model(model, blueprint, folder)
@@ -62,8 +63,8 @@ def write_adapter(
     config = peft.PeftConfig.from_peft_type(**parsed(start.files | trained.files, ADAPTER_CONFIG))
     if merge and config.is_prompt_learning:
         raise MisuseError("a learned prompt cannot be merged into weights; leave --merge out")
-    dtype = _frozen_dtype(trained)
-    model, absent = blueprint.load(base, dtype, dequantize=merge)
+    dtype, grows = _frozen_dtype(trained), bool(trained.added)
+    model, absent = blueprint.load(base, dtype, dequantize=merge, grows=grows)
     if any(key.startswith(("base_model.", "prompt_encoder.")) for key in trained.tensors):
         model = peft.get_peft_model(model, config, name)
     else:  # `add_adapter` puts the layers into the model itself.
@@ -81,7 +82,7 @@ def write_adapter(
     )
     embeddings = {id(one.weight) for one in _embeddings(model.get_base_model())}
     tensors = tensors_of(model)
-    has_embeddings = any(
+    has_embeddings = grows or any(
         id(tensors[key]) in embeddings and ".modules_to_save." not in key for key in trained.tensors
     )
     model.save_pretrained(str(folder), save_embedding_layers=has_embeddings)
@@ -96,7 +97,7 @@ def write_adapter(
         prompt = model.eval().get_prompt_embedding_to_save(name)
         wanted[f"prompt_encoder.{name}.embedding.weight"] = prompt
     del model, tensors
-    fresh, _ = blueprint.load(base, dtype, dequantize=False)
+    fresh, _ = blueprint.load(base, dtype, dequantize=False, grows=grows)
     loaded = peft.PeftModel.from_pretrained(fresh, str(folder), name, torch_device="cpu")
     if lost := _first_difference(wanted, loaded):
         raise MisuseError(

@@ -12,6 +12,7 @@ import torch
 import transformers
 
 from atoll.errors import MisuseError
+from atoll.model.added_rows import vocabulary_in
 from atoll.model.export.base import Base, parsed
 from atoll.model.export.description import CONFIG
 from atoll.model.export.trained import Trained
@@ -57,12 +58,18 @@ class Blueprint:
         with torch.device("meta"):
             return self.kind(self.config())
 
-    def load(self, base: Base, dtype: Any, *, dequantize: bool) -> tuple[Any, set[str]]:
+    def load(
+        self, base: Base, dtype: Any, *, dequantize: bool, grows: bool
+    ) -> tuple[Any, set[str]]:
         """Returns the base model, and the names of the tensors that its files lack.
 
         With `dequantize`, weights that the job quantized get the values that it computed with.
+        If the model `grows`, its embeddings keep the base's rows, and get room for the added ones.
         """
         config = self.config()
+        tokens = config.get_text_config().vocab_size if grows else 0
+        if grows and (stored_tokens := vocabulary_in(parsed(base.files, CONFIG))):
+            config.get_text_config().vocab_size = stored_tokens
         options: dict[str, Any] = {} if base.name else {"state_dict": {}}
         if stored := parsed(base.files, CONFIG).get(_QUANTIZATION):
             config.quantization_config = stored
@@ -78,6 +85,8 @@ class Blueprint:
             output_loading_info=True,
             **options,
         )
+        if grows:
+            model.resize_token_embeddings(tokens, mean_resizing=False)
         absent = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
         if dequantize and getattr(model, "hf_quantizer", None) is not None:
             model = self._dequantized(model)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from atoll.errors import CheckpointError, MisuseError
+from atoll.model.added_rows import Rows, decoded
 from atoll.model.buffers import lags_in
 from atoll.model.export.averages import Average, averages_in
 from atoll.model.export.description import FACTS, is_inside
@@ -63,6 +64,7 @@ class Trained:
     Attributes:
         tensors: The whole trained parameters and the buffers.
         frozen: The parameters that the checkpoint does not hold.
+        added: The rows of frozen embeddings that their base model lacks.
         ties: Maps the further names of tied parameters to their first.
         buffers: The names of the model's buffers, if `tensors` may lack some for their size.
         files: The configuration, and the files of `atoll.export_with`.
@@ -77,6 +79,7 @@ class Trained:
     round: int
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     frozen: dict[str, list[FrozenPiece]] = field(default_factory=dict)
+    added: Rows = field(default_factory=dict)
     ties: dict[str, str] = field(default_factory=dict)
     buffers: set[str] = field(default_factory=set)
     files: dict[str, bytes] = field(default_factory=dict)
@@ -97,19 +100,26 @@ class Trained:
             return {rename(name): one for name, one in named.items() if name.startswith(old)}
 
         ties = {name: rename(first) for name, first in move(self.ties).items()}
-        return replace(self, tensors=move(self.tensors), frozen=move(self.frozen), ties=ties)
+        tensors, frozen, added = move(self.tensors), move(self.frozen), move(self.added)
+        return replace(self, tensors=tensors, frozen=frozen, added=added, ties=ties)
 
     def is_quantized(self, name: str) -> bool:
         return any(piece.digest is None for piece in self.frozen.get(name, ()))
 
     def as_frozen(self, name: str, stored: torch.Tensor) -> torch.Tensor | None:
-        """Rounds a base model's tensor as the job did. Returns None if the job had other values."""
+        """Rounds and extends a base model's tensor as the job did. Returns None if the job had
+        other values."""
         pieces = self.frozen.get(name)
         if not pieces or self.is_quantized(name):
             return stored
         # A script may load in 16 bits, and then widen some parameters again.
         for loaded_as in (stored.dtype, torch.bfloat16, torch.float16):
             tensor = stored.detach().to(loaded_as).to(pieces[0].dtype)
+            if name in self.added and tensor.numel() >= (first := self.added[name][0]):
+                rows = decoded(self.added[name][1], tensor.dtype).to(tensor.device)
+                if (first + len(rows)) % tensor[0].numel():
+                    return None
+                tensor = torch.cat([tensor.flatten()[:first], rows]).view(-1, *tensor.shape[1:])
             if all(piece.is_in(tensor) for piece in pieces):
                 return tensor
         return None
@@ -232,6 +242,7 @@ def _read_description(
     files = {name: data.numpy().tobytes() for name, data in group.items() if is_inside(name)}
     facts: dict[str, Any] = json.loads(files.pop(FACTS, b"{}"))
     trained.files |= files
+    trained.added |= facts.get("added", {})
     trained.ties |= facts.get("ties", {})
     trained.buffers.update(facts.get("buffers", ()))
     for name in facts.keys() & {"prefix", "parent", "base", "active", "idle"}:

@@ -38,10 +38,11 @@ def hold(
 
     A model has no reference to its DeepSpeed engine, so `instances_of` must search the heap.
     """
-    if (held := _held.get(id(model))) is None or held.inner is not inner:
-        kind = _engine_class()
-        engines = [one for one in model.modules() if kind and isinstance(one, kind)]
-        engine = zero.engine_of(model, inner, [*engines, *(instances_of(kind) if kind else ())])
+    kind = _engine_class()
+    engines = [one for one in model.modules() if kind and isinstance(one, kind)]
+    engine = zero.engine_of(model, inner, [*engines, *(instances_of(kind) if kind else ())])
+    held = _held.get(id(model))
+    if held is None or held.inner is not inner or held.engine is not engine:
         held = _without_engine(model) if engine is None else zero.Zero(model, engine)
         held.inner, _held[id(model)] = inner, held
     return held

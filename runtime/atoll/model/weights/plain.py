@@ -46,12 +46,19 @@ class Weights:
         """Presents `inner` as an optimizer of the `hidden` tensors, if it steps others."""
         self.outside: dict[str, torch.nn.Parameter] = {}
         """The tensors that `inner` trains beside the model, such as a loss module's."""
-        self.kept: dict[str, object] = {}
-        """What joiners and checkpoints need beside the weights and `inner`, as for `keep=`."""
+        self.engine: Any = None
+        """The library's object that calls `inner.step()` for the script."""
 
     def include(self, outside: Iterable[torch.nn.Parameter]) -> None:
         """Names the tensors of `outside` by their order in the optimizer."""
         self.outside = {f"{OUTSIDE}{number}": one for number, one in enumerate(outside)}
+
+    def kept(self) -> dict[str, object]:
+        """Returns the state of `engine` that joiners and checkpoints need, as for `keep=`."""
+        return {}
+
+    def leave_schedule(self) -> None:
+        """Leaves the engine's schedule out of `kept`, because a trainer's callback moves it."""
 
     def hidden(self) -> Mapping[int, torch.nn.Parameter]:
         """Maps the id of each parameter that is only a copy to the tensor with its weights."""
@@ -72,6 +79,10 @@ class Weights:
     def begins_step(self) -> bool:
         """Called in `inner.step()`. Returns False if that call only continues a step."""
         return True
+
+    def meet(self) -> None:
+        """Precedes an `after_write` that the script asks for. Raises MisuseError if that needs
+        processes which do not come."""
 
     def after_step(self) -> None:
         """Drops the copies that the optimizer's step has outdated. It does not communicate."""

@@ -10,8 +10,11 @@ Thread: the user's.
 
 from __future__ import annotations
 
+import logging
 import math
+import threading
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +27,14 @@ if TYPE_CHECKING:
 
     from atoll.model.weights.plain import Modules
 
+logger = logging.getLogger(__name__)
+
+MEETING_S = 540.0
+"""A process waits so long for the others. NCCL would end those after 600 s, without the cause."""
+_ALONE = (
+    "another process of this island has not entered shared_weights(), and ZeRO needs all of them; "
+    "enter it in all, and let only one write files inside it"
+)
 _TESTED = "0.16.9 and 0.20.4"
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _OF_LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -64,8 +75,10 @@ class Zero(Weights):
 
     def __init__(self, model: torch.nn.Module, engine: Any) -> None:
         """Raises MisuseError for the features whose weights no exchange would reach."""
+        import torch.distributed as dist
+
         super().__init__(model)
-        self._optimizer, inner = engine.optimizer, _inner_of(engine)
+        self.engine, self._optimizer, inner = engine, engine.optimizer, _inner_of(engine)
         if feature := _unreachable(engine):
             raise MisuseError(
                 f"atoll cannot reach the weights of DeepSpeed's {feature}; use ZeRO 0 to 3 without "
@@ -75,7 +88,8 @@ class Zero(Weights):
         self._stage, self._flats = engine.zero_optimization_stage(), list(_flats_of(engine))
         self.can_project = not self._flats
         self.by_parameter = ByParameter(inner, self._flats) if self._flats else None
-        self.kept = {"deepspeed": _Counters(engine)}
+        self._schedule = engine.lr_scheduler
+        self._barriers = _barriers_beside(dist.group.WORLD) if self._stage else None
         if self._stage:
             self.why_not_small = "ZeRO divides its weights among its processes"
         places = [place for flat in self._flats for place in flat.places]
@@ -88,6 +102,14 @@ class Zero(Weights):
         self._places = places + [flat.places[0] for flat in self._flats_without_master]
         self._by_id = {id(place.parameter): place for place in self._places}
         _count_like_torch(engine.lr_scheduler)
+
+    def kept(self) -> dict[str, object]:
+        has_state = hasattr(self._schedule, "state_dict")
+        schedule = {"deepspeed schedule": self._schedule} if has_state else {}
+        return {"deepspeed": _Counters(self.engine), **schedule}
+
+    def leave_schedule(self) -> None:
+        self._schedule = None
 
     def hidden(self) -> dict[int, torch.nn.Parameter]:
         self.after_step()
@@ -108,6 +130,20 @@ class Zero(Weights):
         """ZeRO 1 to 3 call the optimizer once for each flat tensor."""
         stepped = (one for group in self.inner.param_groups for one in group["params"])
         return not self._flats or next(stepped, None) is self._flats[0].tensor
+
+    def meet(self) -> None:
+        """The all-gathers of a lone process would pair with the others' next collectives."""
+        import torch.distributed as dist
+
+        if self._barriers is None:
+            return
+        (warning := threading.Timer(MEETING_S / 10, logger.warning, [_ALONE])).start()
+        try:
+            dist.barrier(self._barriers)
+        except RuntimeError as error:
+            raise MisuseError(_ALONE) from error
+        finally:
+            warning.cancel()
 
     def after_step(self) -> None:
         for flat in (*self._flats, *self._flats_without_master):
@@ -133,6 +169,14 @@ class Zero(Weights):
             else:
                 for place in self._places:
                     place.parameter.data.copy_(place.weights)
+
+
+@cache
+def _barriers_beside(world: object) -> Any:
+    """Returns a process group for `meet`. All processes make one, whatever they have freed."""
+    import torch.distributed as dist
+
+    return dist.new_group(backend="gloo", timeout=timedelta(seconds=MEETING_S))
 
 
 def _inner_of(engine: Any) -> Any:

@@ -96,9 +96,12 @@ def load(model: torch.nn.Module, trained: Trained, *, checks_frozen: bool = True
                 f"{name} is {here} here and {list(tensor.shape)} in the job; {advice}"
             )
     for name, pieces in trained.frozen.items() if checks_frozen else ():
-        is_comparable = name in own and own[name].dtype in (torch.float32, pieces[0].dtype)
-        if is_comparable and trained.as_frozen(name, own[name]) is None:
+        if name not in own or own[name].dtype not in (torch.float32, pieces[0].dtype):
+            continue
+        if (frozen := trained.as_frozen(name, own[name])) is None:
             raise MismatchError(f"the frozen parameter {name} differs from the job's; {advice}")
+        if name in trained.added and frozen.shape == own[name].shape:
+            sources[name] = frozen
     unknown = parameters.keys() - sources.keys() - trained.frozen.keys() - tied.keys()
     unknown -= replaced_in(model).keys()
     if (stale := unknown | (trained.buffers - sources.keys())) and checks_frozen:

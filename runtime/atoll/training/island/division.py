@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import xxhash
 
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from atoll.training.island.vote import IslandVote
 
 logger = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
 
 ReplicaMap = dict[str, tuple[int, ...]]
 """Maps a parameter's name to the shard groups that hold the same part of it as this peer."""
@@ -127,7 +129,7 @@ class Division:
         groups = []
         plain = [name for name in trained if name not in pieces and name not in holders]
         for names in (plain, [name for name in trained if name in pieces]):
-            digests = self._gather(
+            digests = self.gather(
                 _digest_of((name, trained[name], pieces.get(name)) for name in names)
             )
             same = tuple(n for n, digest in enumerate(digests) if digest == digests[shard])
@@ -138,19 +140,20 @@ class Division:
                     "the method"
                 )
             holders |= dict.fromkeys(names, same)
-            if names and max(self._gather(len(same))) > 1:
+            if names and max(self.gather(len(same))) > 1:
                 groups.append((same, [trained[name] for name in names]))
         if not groups:
             return None
         readers = {group for same in holders.values() for group in same}
         return Replication(
             holders=holders,
-            memory=IslandMemory.open(self._gather, self._vote.barrier, shard)
+            memory=IslandMemory.open(self.gather, self._vote.barrier, shard)
             or SentSlices(self._island, self.sibling, readers),
             replicas=ReplicaCheck(self._vote, groups, self.sibling),
         )
 
-    def _gather(self, value: int) -> tuple[int, ...]:
+    def gather(self, value: _T) -> tuple[_T, ...]:
+        """Returns a JSON value of each peer, over torch.distributed."""
         return self.sibling.together(value, self._island.gather)
 
 

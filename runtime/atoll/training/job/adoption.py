@@ -28,7 +28,7 @@ def adopt(model: torch.nn.Module, inner: Any) -> tuple[Weights, Any]:
     with _lock:
         weights = hold(model, unwrapped(inner), instances_of)
         weights.include(_outside(model, inner, {*map(id, weights.outside.values())}))
-    return weights, weights.inner if weights.kept else inner
+    return weights, inner if weights.engine is None else weights.inner
 
 
 def _outside(model: torch.nn.Module, inner: Any, known: set[int]) -> list[Any]:

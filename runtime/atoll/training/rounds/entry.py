@@ -23,7 +23,8 @@ class Entry:
     def __init__(self, rounds: Rounds, keep: Mapping[str, object]) -> None:
         self._rounds, self._session, script = rounds, rounds.session, rounds.script
         self._masters = script.copies.masters.outside if self._session.sibling.is_first else {}
-        keep = {**script.copies.weights.kept, **keep}
+        named, of_engine = {*map(id, keep.values())}, script.copies.weights.kept().items()
+        keep = {**{name: one for name, one in of_engine if id(one) not in named}, **keep}
         script.open(keep)
         self._saved = saved = SavedRounds(
             rounds.server,

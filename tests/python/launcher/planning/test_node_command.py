@@ -20,6 +20,9 @@ LLAMA = ["plan", "--params=8.03B", "--layers=32", "--outside-params=1.05B"]
         ("--node=8x80GB --tokens=7k --method=sparseloco", "host", "fits, with"),
         ("--node=8x80GB,128GB", "paged", "but the host lacks"),
         ("--node=8x80GB --ddp", "paged", "it fits with FSDP2"),
+        ("--node=8x80GB --zero=3", "paged", "fits, with"),
+        ("--node=8x80GB --zero=0", "paged", "it fits with --zero 3"),
+        ("--node=8x48GB --zero=2 --offload --recompute", "host", "fits, with"),
         ("--node=8x48GB", "paged", "it fits with --pass-tokens 2048 or --recompute"),
         ("--node=8x48GB --recompute --vocabulary=32k --method=diloco", "resident", "fits, with"),
         ("--node=8x80GB --tokens=1M", "paged", "it fits with --recompute and --pass-tokens "),
@@ -32,6 +35,13 @@ def test_verdicts(run_cli, options, state, verdict):
     found = json.loads(out)
     assert (found["state"], found["fits"]) == (state, verdict == "fits, with")
     assert verdict in run_cli(*LLAMA, *options.split())[1]
+
+
+@pytest.mark.parametrize(("stage", "gb"), [(0, 120), (1, 31.4), (2, 16.6), (3, 1.9)])
+def test_the_stages_of_zero_take_what_figure_1_of_its_paper_says(run_cli, stage, gb):
+    words = ["--params=7.5B", "--layers=32", "--node=64x80GB", f"--zero={stage}", "--json"]
+    found = json.loads(run_cli("plan", *words)[1])
+    assert found["training_bytes"] / 1e9 == pytest.approx(gb, abs=0.05)
 
 
 def test_the_advice_makes_lora_on_7b_fit_a_4090(run_cli):
@@ -52,6 +62,9 @@ def test_a_node_as_people_type_it(text):
         ("--node=8x80GB --tokens=-1", "--tokens: '-1' is not a number"),
         ("--node=8x80GB --mtbf=1h", "--mtbf cannot be combined"),
         ("--node=8x80GB --method=data-parallel", "the memory of data-parallel"),
+        ("--node=8x80GB --zero=4", "from 0 to 3"),
+        ("--node=8x80GB --offload", "add --zero"),
+        ("--zero=0", "--zero needs --node"),
         ("--recompute", "--recompute needs --node"),
     ],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import shutil
 import socket
 import sys
 from pathlib import Path
@@ -58,6 +59,11 @@ def check_parts(folder: Path, *cases: str, processes: int = 2) -> None:
 def test_each_process_has_its_part_of_the_master_weights(tmp_path):
     cases = ("0-bf16", "2-fp16", "2-round-robin", "3-sub-groups", "rules", "refusals")
     check_parts(tmp_path, *cases)
+
+
+@full
+def test_a_process_that_alone_asks_for_the_shared_weights_is_told_why_it_waits(tmp_path):
+    check_parts(tmp_path, "alone")
 
 
 @full
@@ -150,11 +156,8 @@ def check_export(
     assert not any(one.equal(one.bfloat16().float()) for one in trained)  # They are the masters.
 
 
-def assert_rates_follow(folder: Path, steps: int, *, after: int = 0) -> None:
-    """`after` is the first step of a restarted process that must have the job's rate."""
-    seen = records(folder, "steps")
-    late = [one for one in seen if one["restart"]][after:]
-    for one in [one for one in seen if not one["restart"]] + late:
+def assert_rates_follow(folder: Path, steps: int) -> None:
+    for one in records(folder, "steps"):
         if one["step"] > 8:
             assert one["rate"] == pytest.approx((steps - one["step"]) / (steps - 4), abs=0.06), one
 
@@ -184,7 +187,7 @@ def test_a_killed_island_joins_again_and_the_export_is_the_jobs_model(folder, na
     assert any(one["restart"] and one["island"] for one in records(folder, "steps"))
     assert len([*folder.glob("end-*.pt")]) == 4
     check_export(folder, lora="lora" in plan, library=plan.get("library", ""))
-    assert_rates_follow(folder, 70, after=0 if "library" in plan else 3)
+    assert_rates_follow(folder, 70)
     if plan.get("library") == "huggingface":
         assert_has(load(folder, "saved-1", lora="lora" in plan), last_weights(folder))
 
@@ -192,7 +195,7 @@ def test_a_killed_island_joins_again_and_the_export_is_the_jobs_model(folder, na
 @pytest.mark.parametrize(
     "plan",
     [
-        {"stage": 2, "dtype": "fp16", "configured": True},
+        {"stage": 2, "configured": True},
         pytest.param({"stage": 0}, marks=full),
         pytest.param({"stage": 3, "options": {"fragments": 3}}, marks=full),
         pytest.param({"stage": 3, "library": "huggingface", "configured": True}, marks=full),
@@ -211,18 +214,21 @@ def test_a_lone_island_resumes_with_the_same_bits(folder, plan):
 
 
 @full
-def test_a_checkpoint_resumes_with_other_processes_and_another_stage(folder):
-    """Half as many processes take twice the batch, so only the order of a sum differs."""
-    plan = {"dtype": "fp32", "islands": 1, "method": "DiLoCo"}
-    plan["options"] = {"sync_every": 5, "outer_momentum": 0.0}
+def test_a_checkpoint_resumes_with_another_stage_and_other_processes(folder):
+    """In fp32 the stages take the same steps, unless one lacks the moments."""
+    plan = {"dtype": "fp32", "islands": 1, "method": "DiLoCo", "options": {"sync_every": 5}}
     run(folder, stage=2, steps=20, **plan)
-    resumed = {"ATOLL_CHECKPOINT_URL": str(folder / "logs" / "checkpoints")}
-    for path in folder.glob("end-*.pt"):
-        path.unlink()
-    log = run(folder, stage=3, steps=40, processes=3, logs="later", env=resumed, **plan)
-    assert [one["step"] for one in records(folder, "steps")] == [*range(40)]
-    assert "fresh" not in log
-    check_export(folder)
+    ends = []
+    for stage, processes in ((2, 2), (3, 2), (3, 3)):
+        logs = f"stage-{stage}-{processes}"
+        shutil.copytree(folder / "logs" / "checkpoints", stored := folder / logs / "checkpoints")
+        (folder / "steps.jsonl").unlink()
+        env = {"ATOLL_CHECKPOINT_URL": str(stored)}
+        run(folder, stage=stage, steps=60, processes=processes, logs=logs, env=env, **plan)
+        assert [one["step"] for one in records(folder, "steps")] == [*range(20, 60)]
+        ends.append(last_weights(folder))
+    torch.testing.assert_close(ends[0], ends[1], rtol=0, atol=1e-4)
+    check_export(folder, logs=logs)
 
 
 @full

@@ -19,6 +19,7 @@ import atoll
 from atoll.control.progress.settings import FRESH
 from atoll.model.stateful import stateful_of
 from atoll.model.tensors import parameters_of
+from atoll.model.weights import zero
 from atoll.storage.checkpoint.pieces import assembled, pieces_of
 from atoll.training.job.adoption import adopt
 from atoll.training.job.inner_step import InnerStep
@@ -102,7 +103,7 @@ def check(config: dict) -> None:
         one.data.copy_(parameters_of(model)[name].data)
     other_held.after_write()
     stateful_of("inner", other_inner).load(copy.deepcopy(stateful_of("inner", inner).state()), None)
-    other_held.kept["deepspeed"].load_state_dict(held.kept["deepspeed"].state_dict())
+    other_held.kept()["deepspeed"].load_state_dict(held.kept()["deepspeed"].state_dict())
     train(engine, 12)
     train(other, 12)
     after = whole(model)
@@ -161,6 +162,13 @@ if __name__ == "__main__":
             _held, _ = adopt(engine.module, inner)
             train(engine, 3)
             assert_model_has(engine.module, whole(engine.module))
+        elif case == "alone":
+            zero.MEETING_S = 1.0
+            held, _ = adopt(*make(CONFIGS["2-bf16"]))
+            if not dist.get_rank():
+                with pytest.raises(atoll.errors.MisuseError, match="ZeRO needs all of them"):
+                    held.meet()
+            dist.barrier()
         elif case == "refusals":
             check_refusals()
         else:

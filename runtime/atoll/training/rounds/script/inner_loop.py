@@ -8,6 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from atoll.model import remote
+from atoll.model.coarse_steps import warn_if_coarse
 from atoll.model.optimizers import others_stepping, parts_of
 from atoll.training.job.extra_state.following import FollowingSchedules
 from atoll.training.job.extra_state.inner_settings import InnerSettings
@@ -97,6 +99,8 @@ class InnerLoop:
             self.loop_checks.after_step(loss)
         if steps == 1 and shared.progress_state.done.steps and self._is_first:
             self.state.check_own_loader()
+        if steps == 1 and not self._session.shard and not remote.is_remote(self._inner):
+            warn_if_coarse(self._inner)
         missed = 0 if self.state.has_schedule else shared.progress_state.done.steps
         self._model_checks.after_step(steps, steps_of_job=missed)
         self.following.after_step(steps, self._session.script.place)

@@ -61,6 +61,7 @@ def shown(siblings: Sequence[RoundState], copies: WeightCopies) -> Iterator[None
             else:
                 write(layout.whole(state.host["theta"] for state in shared.state.current))
             project()
+            copies.weights.after_write()
             yield
         finally:
             write(before)

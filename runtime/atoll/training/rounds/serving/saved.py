@@ -67,6 +67,7 @@ class SavedRounds(SavedState):
     """Implements `Checkpointable` for a method with rounds."""
 
     shared: RoundState
+    _description: Description
     counts = "round"  # the unit of `round` in checkpoint messages
 
     def __init__(
@@ -93,8 +94,8 @@ class SavedRounds(SavedState):
         self._first_settings = shared.progress_state.plan_of(0).changed
         self.is_own_ahead = False  # the restored own state has steps beyond its round
         self.knew_inner = True  # false after restoring a checkpoint that lacks them
-        self._description = Description(model, shared.attached.frozen, shard=shared.session.shard)
-        shared.attached.describe(self._description.meaning())
+        self._describe()
+        shared.attached.describe(self._description.meaning(), self._describe)
         self._undivided: Targets | None = None
         self._restored_kept: KeptSnapshot | None = None
         if self._layout.resharded is not None:
@@ -103,6 +104,12 @@ class SavedRounds(SavedState):
         self._register_own_state(masters)
         self.open_round = OpenRound(shared, tally, ops, self.kept, shared.budget)
         self._has_changed = False  # whether the script's settings differ from the checkpoint's
+
+    def _describe(self) -> None:
+        attached, shard = self.shared.attached, self._session.shard
+        self._description = Description(
+            self._model, attached.frozen, shard=shard, added=attached.added.rows
+        )
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that checkpoints save and restore in place for this island alone."""
@@ -308,7 +315,7 @@ class SavedRounds(SavedState):
         self.shared.adopt_defaults(values)
         resumed = self._resumed(values)
         self.shared.attached.check_values(
-            {"frozen": relayout.comparable_frozen(parts, self._model)}
+            values | {"frozen": relayout.comparable_frozen(parts, self._model)}
         )
         self.shared.parse_position(resumed.values)
         targets = self._groups_to_read(resumed.kinds)

@@ -6,36 +6,43 @@ Thread: the user's. The straggler proxy or the quorum thread may call `merge`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from atoll.model import frozen
+from atoll.model.added_rows import AddedRows, Rows
 from atoll.model.buffers import SharedBuffers
 from atoll.model.export import meaning
 from atoll.model.tensors import wrapped_names
 from atoll.training.rounds.state.shared_bounds import SharedBounds
 
 if TYPE_CHECKING:
+    from atoll.training.island.division import Division
     from atoll.training.rounds.op_metadata import Metadata
 
 logger = logging.getLogger(__name__)
+
+ADDED = "added rows"
 
 
 class AttachedModel:
     """A model's buffers, clamps, frozen parameters and vocabulary, as the job has them."""
 
-    def __init__(self, model: torch.nn.Module, method: str, *, rows_of: frozen.RowsOf) -> None:
+    def __init__(self, model: torch.nn.Module, method: str, division: Division) -> None:
         self.buffers = SharedBuffers(model)
         self.bounds = SharedBounds()
         self.wrapped = wrapped_names(model)
         """The names that torch gives the parameters, where wrappers change them."""
         self._method = method
-        self.frozen = frozen.digests_of(model, rows_of)
+        self._rows_of, self.added = division.rows_of, AddedRows(model, division.gather)
+        self.frozen = frozen.digests_of(model, division.rows_of)
+        self._on_rows_taken: Callable[[], None] = lambda: None
         self.frozen_watch = frozen.FrozenWatch(model)
         self._own_meaning: Mapping[str, str] = {}
         self._meaning: Mapping[str, str] | None = None  # the job's, if another island has begun it
+        self._added: Rows | None = None  # likewise
 
     # --- the op that closes a round ---------------------------------------------------------------
 
@@ -61,13 +68,15 @@ class AttachedModel:
 
     # --- the shared state -------------------------------------------------------------------------
 
-    def describe(self, facts: Mapping[str, str]) -> None:
-        """Records this island's tokenizer and configuration, as `meaning` has them."""
-        self._own_meaning = facts
+    def describe(self, facts: Mapping[str, str], on_rows_taken: Callable[[], None]) -> None:
+        """Records this island's tokenizer and configuration, as `meaning` has them, and what to
+        call when frozen parameters have got the job's added rows."""
+        self._own_meaning, self._on_rows_taken = facts, on_rows_taken
 
     def values(self) -> dict[str, Any]:
         shared: dict[str, Any] = {"frozen": self.frozen} if self.frozen else {}
-        shared |= self.bounds.values()
+        added = self.added.rows if self._added is None else self._added
+        shared |= self.bounds.values() | ({ADDED: added} if added else {})
         facts = self._own_meaning if self._meaning is None else self._meaning
         shared |= {"meaning": facts} if facts else {}
         return shared | (self.buffers.values() if self.buffers else {})
@@ -76,7 +85,13 @@ class AttachedModel:
         """Called once a checkpoint has put this island's own buffers into the model."""
 
     def check_values(self, values: Mapping[str, Any]) -> None:
-        """Raises MismatchError if the job's frozen parameters differ from this model's."""
+        """Takes the job's added rows. Raises MismatchError if its frozen parameters still differ
+        from this model's."""
+        if changed := self.added.take(values.get(ADDED, {})):
+            rows = {name: self._rows_of(name, one).detach() for name, one in changed.items()}
+            self.frozen = self.frozen | {name: frozen.digest_of(one) for name, one in rows.items()}
+            self.frozen_watch.forget(changed)
+            self._on_rows_taken()
         self.frozen = self.frozen_watch.excuse(self.frozen, values.get("frozen"))
         frozen.check(self.frozen, values.get("frozen"))
 
@@ -91,6 +106,7 @@ class AttachedModel:
         """
         self.bounds.take_values(values)
         self._meaning = values.get("meaning", {}) if is_live else None
+        self._added = values.get(ADDED, {}) if is_live else None
         if "buffers" in values:
             self.buffers.take_values(values)
         elif is_live and self.buffers:

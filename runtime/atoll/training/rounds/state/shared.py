@@ -130,7 +130,7 @@ class RoundState(JobState):
         self.peaks = [0.0] * self.fragments
         """The largest accepted norm of each fragment's Delta. Exchanges tell it to joiners, and
         checkpoints to a job that resumes."""
-        self.attached = self.attached_type(model, name, rows_of=division.rows_of)
+        self.attached = self.attached_type(model, name, division)
         self.is_model_stale = False  # the last op has not been applied to the model
         self.digest = ""
         """A hash of the state as it was last published."""

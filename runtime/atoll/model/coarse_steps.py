@@ -1,0 +1,53 @@
+"""Warns if weights of 16 bits without masters are too coarse for the learning rate.
+
+A step of Adam and its relatives is at most about as long as the learning rate. A weight ignores a
+step below half of its last bit, which in bf16 is at least 1/512 of the weight.
+
+Thread: the user's. It waits for the accelerator once.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+
+from atoll.model.optimizer_kinds import kind_of
+from atoll.model.optimizers import parts_of, unwrapped
+from atoll.model.tensors import local_of, sample_of
+
+logger = logging.getLogger(__name__)
+
+_ROUND_TO_NEAREST = ("torch.optim.", "transformers.optimization", "bitsandbytes.optim.")
+"""Other optimizers may keep what rounding loses, or round stochastically."""
+_MOST_TENSORS = 64
+
+
+def lost_share(inner: torch.optim.Optimizer) -> float:
+    """Returns the part of this process's weights that the largest step cannot move."""
+    rated = [
+        (one, max(float(group.get(key) or 0) for key in ("lr", "initial_lr", "max_lr")))
+        for part in map(unwrapped, parts_of(inner))
+        if type(part).__module__.startswith(_ROUND_TO_NEAREST) and kind_of(part).normalizes
+        for group in part.param_groups
+        for one in group["params"]
+        if one.requires_grad and local_of(one).numel()
+    ]
+    coarse = [(one, rate) for one, rate in rated if one.dtype.itemsize == 2 and rate]
+    lost = seen = 0.0
+    for one, rate in coarse[:: len(coarse) // _MOST_TENSORS | 1]:
+        sample = sample_of(one).cpu().abs()
+        is_lost = (sample.float() + rate).to(sample.dtype) == sample
+        lost, seen = lost + one.numel() * float(is_lost.float().mean()), seen + one.numel()
+    numel, whole = (sum(one.numel() for one, _ in each) for each in (coarse, rated))
+    return lost / seen * numel / whole if seen else 0.0
+
+
+def warn_if_coarse(inner: torch.optim.Optimizer) -> None:
+    if (share := lost_share(inner)) > 0.5:
+        logger.warning(
+            "the weights have 16 bits and no master copy, and at this learning rate %.0f %% of "
+            "them round every step away, on one site too; load the model in fp32 and compute in "
+            "bf16 with autocast or FSDP2, or train with DeepSpeed",
+            100 * share,
+        )
