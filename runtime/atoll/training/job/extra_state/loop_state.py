@@ -46,8 +46,6 @@ logger = logging.getLogger(__name__)
 _SEEN_THROUGH = (LRScheduler, torch.amp.GradScaler, torch.optim.Optimizer, *variables.GENERATORS)
 _LEVELS = 2
 """They are found so deep within a variable."""
-_MOST_NUMBERS = 4096
-"""A sum with more numbers, such as a list of an epoch's predictions, is only compared."""
 _OF_PLATEAU = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch", "_last_lr")
 
 
@@ -130,7 +128,7 @@ class LoopState(Stateful):
     def state(self) -> Any:
         script, own = self._script, self.saved_variables(large=False)
         if self._loaded and script.due is not None:  # It has not arrived, and so has no news.
-            return self._loaded
+            return self._loaded | {"variables": own, "marks": {}}
         if not script.frames or script.place is None:
             return self._last | {"variables": self._last.get("variables", {}) | own}
         watched, place = self._watched, script.place
@@ -176,7 +174,11 @@ class LoopState(Stateful):
             if self._is_seen_through(value := one.get())
             and self._within.get(id(value), path) == path
         }
-        states = {path: state for path, (state, _) in self._waiting.items()}
+        states = {
+            path: state
+            for path, (state, _) in self._waiting.items()
+            if path in self._script.kept or "state" in state or _is_number(state)
+        }
         for path, variable in (found | self._kept()).items():
             if path not in states and (value := variable.get()) is not UNBOUND:
                 states[path] = variables.saved(value, self._is_known)
@@ -197,7 +199,7 @@ class LoopState(Stateful):
             return -1
 
     def _sum(self, path: str) -> dict[str, Any] | None:
-        """Lists of integers are left out: they may be the samples that this process has seen."""
+        """Anything but a number is left out, because it may hold samples."""
         value, root = (self._watched.used[path].get(parts=parts) for parts in (None, 0))
         if (
             value is UNBOUND
@@ -205,16 +207,8 @@ class LoopState(Stateful):
             or any(map(self._is_known, (value, root)))
         ):
             return None
-        numbers = variables.leaves_of(value, _MOST_NUMBERS)
-        kinds = (float,) if isinstance(value, list) else (bool, int, float, str, type(None))
-        sizes = [
-            one.numel() if type(one) is torch.Tensor else isinstance(one, kinds) or _MOST_NUMBERS
-            for one in numbers
-        ]
-        is_list_of_batches = isinstance(value, list) and max(sizes, default=1) > 1
-        if sum(sizes) >= _MOST_NUMBERS or is_list_of_batches:
-            return None
-        return variables.saved(value, self._is_known)
+        state = variables.saved(value, self._is_known)
+        return state if _is_number(state) else None
 
     def _mark(self, path: str) -> str:
         variable = self._watched.used.get(path)
@@ -441,6 +435,11 @@ class LoopState(Stateful):
         if key not in self._reported and not self._session.shard:
             self._reported.add(key)
             logger.warning("%s", text)
+
+
+def _is_number(state: Mapping[str, Any]) -> bool:
+    value = state.get("value")
+    return isinstance(value, int | float) or (torch.is_tensor(value) and not value.dim())
 
 
 def _is_part_of(path: str, others: Iterable[str]) -> bool:

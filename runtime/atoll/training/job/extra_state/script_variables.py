@@ -230,7 +230,7 @@ def restored(own: Any, state: dict[str, Any], stream: str | None, device: torch.
 
 def mark_of(value: Any, is_known: Callable[[object], bool]) -> str:
     """Returns a number as text, a digest of a sample of other data, and "" for anything else."""
-    if value is UNBOUND or isinstance(value, _SCALARS):
+    if value is UNBOUND or (isinstance(value, _SCALARS) and not isinstance(value, str)):
         return "unset" if value is UNBOUND else repr(value)[:40]
     leaves = [*_leaves(value, is_known, _DEPTH)]
     return "#" + xxhash.xxh3_64_hexdigest(repr(leaves).encode()) if leaves else ""
