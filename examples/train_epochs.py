@@ -34,7 +34,6 @@ def main() -> None:
 
     with atoll.join() as session:
         outer = atoll.Auto(session, model, inner, keep={"ema": ema})
-        session.keep("best", "waited")
         for epoch in session.epochs(args.epochs):
             model.train()
             for x, y in session.batches(data, batch_size=32):

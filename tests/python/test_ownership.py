@@ -20,7 +20,7 @@ MESSAGES = {"staged", "exchanged", "out"}
 """An op's contribution, outcome and spare buffer go from hand to hand. Whoever has one fills it."""
 
 TORCH = re.compile(
-    r"(.*\.)?(last_epoch|_last_lr|T_cur|T_i|cycle_momentum|param_groups)|part\.state"
+    r"(.*\.)?(last_epoch|_last_lr|T_cur|T_i|cycle_momentum|param_groups|_opt_called)|part\.state"
 )
 """torch has no methods that set these fields of its schedules and optimizers."""
 

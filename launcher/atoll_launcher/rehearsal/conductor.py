@@ -1,6 +1,6 @@
 """Leads a script through the scenes of a rehearsal, within its time, and gathers the evidence.
 
-    alone | islands, kill, cut, stop | resume | export          (| begins another process)
+    alone | islands, kill, cut, stop | resume | export | same          (| begins another process)
 
 A scene waits for events. It ends early if the script crashes, hangs or ends, or if the scenes
 after it need the remaining time.
@@ -25,7 +25,7 @@ from atoll.system.rates import format_max_rate
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.islands.starting.preflight import is_program
 from atoll_launcher.operating import orders
-from atoll_launcher.rehearsal import losses, outage, timing
+from atoll_launcher.rehearsal import losses, outage, sameness, timing
 from atoll_launcher.rehearsal.compile_cache import compile_cache
 from atoll_launcher.rehearsal.evidence import (
     ISLANDS,
@@ -115,6 +115,9 @@ class Conductor:
         if evidence.together.of("checkpoint") or evidence.resumed.of("checkpoint"):
             with self._taking("islands", "export", Seen()):
                 self._play("export", self._export)
+        troubles = {one.trouble.why for one in evidence.scenes.values() if one.trouble}
+        if evidence.is_compared and troubles.isdisjoint((Why.CRASH, Why.HANG)):
+            self._play("same", self._same)
 
     def _on_islands(self) -> None:
         evidence = self._evidence
@@ -246,6 +249,44 @@ class Conductor:
         take.start([f"{__package__}.exporting", str(url), f"{answer}.model", str(answer)])
         self._wait(lambda: take.code is not None, self._end_s)
         scene.facts |= {"url": str(url), **json.loads(answer.read_text())}
+
+    def _same(self, scene: Scene) -> None:
+        """The three runs take five starts, and the one with kills repeats some steps."""
+        script, (calm, killed, again) = self._script, self._evidence.compared
+        left_s = self._end_s - time.time() - 5 * script.start_s
+        steps = int(min(sameness.MOST_STEPS, left_s / (6 * script.step_s + 1e-3)))
+        if steps < sameness.LEAST_STEPS:
+            raise self._late(
+                f"left out, as it needs five starts of {span(script.start_s)}", self._end_s
+            )
+        steps = int(min(steps, max(sameness.LEAST_STEPS, script.steps or steps)))
+        plan = {"steps": steps, "sync_every": max(1, steps // sameness.LEAST_STEPS), "kills": {}}
+        self._compare("calm", calm, plan)
+        scene.facts["kills"] = kills = sameness.kills_for(sameness.states_of(calm))
+        if not kills:
+            raise _SceneOver(Trouble(why=Why.SHORT))
+        self._compare("killed", killed, plan | {"kills": kills})
+        if any(sameness.differences(calm, killed)):
+            self._compare("again", again, plan)
+
+    def _compare(self, job: str, seen: Seen, plan: Record) -> None:
+        is_replica = self._evidence.model["method"] == "replicas"
+        self._env["ATOLL_CHECKPOINT_EVERY"] = str(plan["sync_every"] if is_replica else 1)
+        self._patience_s, self._acted_s = (
+            self._script.patience_s(self._request.time_s, 1e9),
+            time.time(),
+        )
+        with self._taking(job, job, seen):
+            self._take.places.comparison.write_text(json.dumps(plan))
+            self._expects = lambda exited: len(self._excused) < len(plan["kills"])
+            self._launch("--islands", "1", "--launchers", str(len(ISLANDS)))
+
+            def is_over() -> bool:
+                states = sameness.states_of(seen)
+                is_far = bool(states) and states[-1]["step"] >= states[0]["step"] + plan["steps"]
+                return is_far or self._take.code is not None
+
+            self._wait(is_over, self._end_s)
 
     # --- actions ----------------------------------------------------------------------------------
 

@@ -112,6 +112,9 @@ class Evidence:
     alone: Seen = field(default_factory=Seen)
     together: Seen = field(default_factory=Seen)
     resumed: Seen = field(default_factory=Seen)
+    is_compared: bool = True
+    compared: tuple[Seen, Seen, Seen] = field(default_factory=lambda: (Seen(), Seen(), Seen()))
+    """Runs of one island: undisturbed, with kills, and undisturbed again if those two differ."""
     audit: Audit | None = None
     has_own_state: bool = True
     """Whether the disk had room for checkpoints with the islands' optimizers."""

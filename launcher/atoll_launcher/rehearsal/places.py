@@ -54,6 +54,11 @@ class Places:
         """Once it exists, processes record their weights at each checkpoint."""
         return self.folder / "last-save"
 
+    @property
+    def comparison(self) -> Path:
+        """If it exists, it has the plan of `inside.comparing`, as JSON."""
+        return self.folder / "comparison.json"
+
     def pace(self, island: str) -> Path:
         return self.folder / f"{island}.pace"
 

@@ -36,6 +36,7 @@ _DOING = {
     "stop": "stopping the job",
     "resume": "resuming it",
     "export": "exporting the model",
+    "same": "comparing runs without and with kills",
 }
 _CODES = {
     Result.PASSED: exit_codes.OK,
@@ -43,7 +44,7 @@ _CODES = {
     Result.INCOMPLETE: exit_codes.REHEARSAL_INCOMPLETE,
 }
 _GPUS_SHARE = 0.15
-_JOBS = ("alone", "islands")
+_JOBS = ("alone", "islands", "calm", "killed", "again")
 
 
 def rehearse(request: Request, *, as_json: bool, bug: Path | None, keep: Path | None) -> int:
@@ -55,6 +56,7 @@ def rehearse(request: Request, *, as_json: bool, bug: Path | None, keep: Path | 
         host_bytes=memory_bytes()[0],
         processes=request.processes,
         gpus=request.gpus,
+        is_compared=request.script is not None,
     )
     command = [request.script or flagship.SCRIPT, *shown_arguments(request.arguments)]
     with _interruptible(signals), scratch_folder() as scratch:

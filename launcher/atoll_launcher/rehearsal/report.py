@@ -13,7 +13,7 @@ from typing import Any
 import atoll
 from atoll.control.monitoring.phrases import plural, span
 from atoll.system.machine import usable_cores
-from atoll_launcher.rehearsal import costs, losses, results, scenes
+from atoll_launcher.rehearsal import costs, losses, results, sameness, scenes
 from atoll_launcher.rehearsal.evidence import Evidence
 from atoll_launcher.rehearsal.lines import Check, Level
 from atoll_launcher.watch.plain import printable
@@ -34,6 +34,7 @@ def judge(evidence: Evidence) -> list[Check]:
         *evidence.machine,
         *scenes.check_scenes(evidence),
         results.check_export(evidence),
+        sameness.check_same(evidence),
         losses.check_loss(evidence),
         results.check_states(evidence),
         results.check_samples(evidence),

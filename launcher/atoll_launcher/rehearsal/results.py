@@ -210,7 +210,8 @@ def _warned(evidence: Evidence, name: str) -> Check | None:
 
 
 def _warnings(evidence: Evidence) -> list[Record]:
-    return [*evidence.alone.of("warning"), *_events(evidence, "warning")]
+    killed = evidence.compared[1].of("warning")
+    return [*evidence.alone.of("warning"), *_events(evidence, "warning"), *killed]
 
 
 def _events(evidence: Evidence, *kinds: str) -> list[Record]:

@@ -23,6 +23,7 @@ _WHEN = {
     "stop": "after the order to stop, ",
     "resume": "in the resumed job, ",
     "export": "",
+    "same": "on one island with kills, ",
 }
 _REMEDIES = {
     "alone": "correct the script; it fails without other islands, too",
@@ -35,6 +36,7 @@ _REMEDIES = {
     "resume": "a resumed job runs the script from its top, so it must cope with its earlier files "
     "and with a job that is under way",
     "export": "see docs/train/export.md",
+    "same": "see docs/train/restarts.md",
 }
 _OUT_OF_MEMORY = re.compile(r"out of memory|OutOfMemory|MemoryError|by SIGKILL|allocate memory")
 _ATOLLS_OWN = re.compile(r"atoll\.errors\.\w+: .*; ")

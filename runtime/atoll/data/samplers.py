@@ -164,7 +164,8 @@ class SampledBatches(Shards):
 
     def prepare(self, seed: int, epoch: int) -> None:
         if epoch not in self._ready:
-            for_workers = int(torch.empty((), dtype=torch.int64, device="cpu").random_())
+            # A draw from torch's generator would be made again after a restart, and shift it.
+            for_workers = hash((torch.initial_seed(), seed, epoch)) % (1 << 63)
             last = {at: one for at, one in self._ready.items() if at == epoch - 1}
             self._ready = last | {epoch: (self._passes.drawn(seed, epoch), for_workers)}
 

@@ -128,6 +128,9 @@ class Method:
             DeadlineExceeded: The exchange timed out.
             NotFinite: This island's parameters were refused in several exchanges in a row.
         """
+        if self.rounds.session.script.is_repeating:
+            self.rounds.session.sibling.once(self.rounds.session.script.undo_repeated)
+            return
         with self.rounds_feed.around_step() as counts:
             if counts:
                 self.rounds.step(loss)

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 from atoll import errors
 from atoll.model.optimizers import local_optimizer, positions_of, stepped_by, undo_casts
 from atoll.model.packed import Packed, shard_like
-from atoll.model.tensors import local_of
+from atoll.model.tensors import is_wrapper, local_of
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
 LOAD_ERRORS = (KeyError, TypeError, ValueError, AttributeError, IndexError, RuntimeError)
@@ -70,6 +72,29 @@ class _WithStateDict(Stateful):
             state = tree_map_only(torch.Tensor, torch.clone, state)
         if state:  # a disabled gradient scaler has no state
             self._obj.load_state_dict(shard_like(state, self._obj.state_dict()))
+
+
+class BesideModel(Stateful):
+    """An object that may hold tensors of the model, as some averages do. Those stay as they are.
+    `memory` returns their `memory_of`."""
+
+    def __init__(self, obj: Any, memory: Callable[[], set[int]]) -> None:
+        self._obj, self._memory, self._whole = obj, memory, stateful_of("it", obj)
+
+    def state(self) -> Any:
+        return self._whole.state()
+
+    def load(self, state: Any, stream: str | None) -> None:
+        import torch
+
+        is_module = isinstance(self._obj, torch.nn.Module)
+        tensors = self._obj.state_dict().items() if is_module else ()
+        own, memory = {n: one for n, one in tensors if torch.is_tensor(one)}, self._memory()
+        if memory.isdisjoint(map(memory_of, own.values())):
+            return self._whole.load(state, stream)
+        for name, tensor in own.items():
+            if memory_of(tensor) not in memory:
+                local_of(tensor).copy_(state[name])
 
 
 class _Optimizer(_WithStateDict):
@@ -205,6 +230,27 @@ class _NumpyRandomState(_Generator):
 
     def reseed(self, seed: int) -> None:
         self._obj.seed([seed >> 32, seed & 0xFFFFFFFF])
+
+
+def has_state(value: object) -> bool:
+    """Returns whether it is an object with `state_dict()`, or a random generator."""
+    calls = (getattr(type(value), name, None) for name in ("state_dict", "load_state_dict"))
+    return all(map(callable, calls)) or is_generator(value)
+
+
+def is_generator(value: object) -> bool:
+    import numpy as np
+    import torch
+
+    kinds = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+    return issubclass(type(value), kinds) and not isinstance(value, random.SystemRandom)
+
+
+def memory_of(tensor: torch.Tensor) -> int:
+    """Returns a number that a tensor shares with its views, and with no other."""
+    local = local_of(tensor)
+    is_plain = not (is_wrapper(local) or local.is_sparse)
+    return (is_plain and local.untyped_storage().data_ptr()) or id(tensor)
 
 
 def stateful_of(name: object, obj: Any) -> Stateful:

@@ -163,6 +163,8 @@ class FaultTolerantOptimizer:
         """
         if callable(loss):
             raise errors.MisuseError("step() takes a loss; replicas cannot repeat a closure")
+        if self._session.script.undo_repeated():
+            return True
         self._refuse_stepped_scheduler()
         is_complete, wind_down = False, self._session.wind_down
         if wind_down.has_halted:

@@ -75,7 +75,11 @@ class Reducer:
         find_unused: bool,
     ) -> None:
         self._model, self._buckets, self._own_weight = model, buckets, weight
-        self._micro_batches, self._find_unused = micro_batches, find_unused
+        self._micro_batches, self._find_unused, self._script = (
+            micro_batches,
+            find_unused,
+            session.script,
+        )
         self._parameters = [p for bucket in buckets for p in bucket.parameters]
         self._first_bits = list(accumulate((len(b.parameters) for b in buckets), initial=0))
         self._combiners: list[AllReduceCombiner | TreeCombiner] = []
@@ -129,6 +133,9 @@ class Reducer:
     def micro_batches(self) -> Iterator[int]:
         if self._micro_batches is None:
             raise errors.MisuseError('micro_batches() needs FaultTolerantDDP(..., batch="fixed")')
+        if self._script.is_repeating:
+            yield 0
+            return
         if self.is_exchanged:
             raise errors.MisuseError(BACKWARD_TWICE)
         self._begin_step()
@@ -184,7 +191,7 @@ class Reducer:
 
     def wait_for_totals(self) -> None:
         """Finishes the exchange if backward has not, so that the script may edit the totals."""
-        if not self.is_exchanged:
+        if not (self.is_exchanged or self._script.is_repeating):
             self._finish_early()
 
     def complete(self) -> bool:
@@ -243,7 +250,7 @@ class Reducer:
         step = self._step
         if step.outcome is not None:
             raise errors.MisuseError(BACKWARD_TWICE)
-        if not self.is_synchronized:
+        if not self.is_synchronized or self._script.is_repeating:
             return
         if self._micro_batches is not None:
             if step.micro_batch is None:

@@ -26,7 +26,6 @@ from atoll.data.journal import SAMPLED, Entry
 from atoll.elastic import tree
 from atoll.errors import LoopError, MisuseError
 from atoll.replicas import step_ledger
-from atoll.session.script_loops import package_of_caller
 from atoll.training.island.vote import Topic
 from atoll.training.job.round_controller import RoundController
 from atoll.transport.state.manifest import digest
@@ -90,9 +89,10 @@ class Steps:
         session = self._session
         session.progress.limits, session.progress.is_at_limit = Limits(steps=total), False
         if not session.wind_down.has_halted:
-            script, package = session.script, package_of_caller()
-            script.begin(session.progress.limits, counts_passes=False, accumulate=1)
-            steps = script.following(self._count_to(total), package, self.restore_model)
+            session.script.begin(session.progress.limits, counts_passes=False)
+            steps = session.script.following(
+                self._count_to(total), self.restore_model, lambda: [self.round]
+            )
             yield from session.wind_down.until_halted(steps)
 
     def _count_to(self, total: int) -> Generator[int, None, None]:

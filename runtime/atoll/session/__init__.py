@@ -7,6 +7,7 @@
     host                the interface between a session and a training method
     data_calls          `Session.batches`
     script_loops        brings a restarted script to the job's place in its loops
+    frames, kept_variables                          the script's variables, and `Session.keep`
     island_checkpoints  saves and restores through `atoll.storage.checkpoint`
     shared_tensors      `SharedTensors`, for programs without a training method
     client, standalone  the control plane, with a coordinator and without one

@@ -9,7 +9,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -32,7 +32,7 @@ from atoll.data.sites.batches import SiteBatches, SiteSession, Steering
 from atoll.data.sites.private import Private, options_of
 from atoll.data.sites.roster import Claim
 from atoll.data.sources.reading import Reading
-from atoll.session.script_loops import package_of_caller
+from atoll.data.spare import spare_batches
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -181,9 +181,10 @@ class DataCalls:
             left = max(0, request.limits.epochs - earlier.epochs)
             request = replace(request, limits=replace(request.limits, epochs=left))
         plan, run = self._plan(method, request, source, part)
-        steering, package = _steering_of(request.private), package_of_caller()
+        steering, script = _steering_of(request.private), self._session.script
 
         def begin() -> Iterator[Any]:
+            script.after_epoch()
             if self._session.wind_down.has_halted:
                 self._session.progress.is_at_limit = False
                 self._session.wind_down.insist("leave the outer loop too if session.leaving")
@@ -201,18 +202,23 @@ class DataCalls:
             check_arguments(plan | more, self._cursor.gather)
             _Loop(request.limits, plan).check_after(self._ended)
             limits = self._cursor.limits(request.limits)
-            script, is_pass = self._session.script, request.limits == Limits()
+            is_pass = request.limits == Limits()
             last = self._last_pass if is_pass and limits.epochs == self._epochs_pass else 0
             self._session.progress.ask_for(Limits(epochs=last) if last else request.limits)
             self._announce(limits, last)
             self._loops += 1
             number, batches = self._loops, loop(limits)
+            script.data = request.dataset, *request.loader.values()
+            script.is_private = partial(_is_private, steering, method)
             if not isinstance(request.private, Steering):  # A trainer finds its place by itself.
                 is_first = self._loops == 1 and not self._session.shard
                 if is_first and request.limits.counts_passes and earlier.lacks_epochs:
                     logger.warning(_EPOCHS_UNKNOWN)
-                number = script.begin(limits, counts_passes=is_pass, accumulate=request.accumulate)
-                batches = script.following(batches, package, method.restore_model)
+                number = script.begin(limits, counts_passes=is_pass)
+                named = {one.name: getattr(request, one.name) for one in fields(request)}
+                named |= source.changes
+                spare = partial(spare_batches, named["dataset"], named, (limits.epochs or 1) - 1)
+                batches = script.following(batches, method.restore_model, spare)
             yield from _drawing(self._session.draws, batches, f"loop {number}")
 
         def loop(limits: Limits) -> Iterator[Any]:
@@ -248,6 +254,7 @@ class DataCalls:
             self._cursor.passes = start.passes
             session.draws.skip_to(f"loop {start.loops}")
             yield start.epoch
+            session.script.after_epoch()
 
     def close(self) -> None:
         """Stops reading streams."""
@@ -461,6 +468,11 @@ def _drawing(draws: Draws, batches: Iterator[Any], place: str) -> Iterator[Any]:
             draws.enter()
     finally:
         draws.leave(place)
+
+
+def _is_private(steering: Steering, method: AttachedMethod) -> bool:
+    roster = method.ledger.roster
+    return steering.kind == "private" or (roster is not None and len(roster.sites) > 1)
 
 
 def _steering_of(private: object) -> Steering:

@@ -382,7 +382,7 @@ class IslandCheckpoints:
         keys: set[catalog.Key] = set()
         for place in self._site.places if self._site else ():
             with contextlib.suppress(OSError):  # `_find_own` has reported it.
-                keys |= {each.stamped for each in catalog.survey(place.shared.job_url) if each.own}
+                keys |= catalog.own_keys(place.shared.job_url)
         earlier = sorted((key for key in keys if key[0] < round_), reverse=True)
         return [ResumePoint(round=number, stamp=stamp, heirs={}) for number, stamp in earlier]
 
@@ -536,6 +536,12 @@ class IslandCheckpoints:
         finally:
             self._last.store()
             self._ending.is_copying = False
+
+    def wait(self) -> None:
+        """Waits for the checkpoints that are being written."""
+        self._ending.wait()
+        for place in self._site.places if self._site else ():
+            place.checkpointer.wait()
 
     def _needs_new_version(self) -> bool:
         """Returns whether the work of a job's only island fits no round that is held."""

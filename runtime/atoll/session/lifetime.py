@@ -28,6 +28,7 @@ from atoll.session.data_calls import DataCalls
 from atoll.session.draws import Draws
 from atoll.session.ending import Ending
 from atoll.session.floor import Floor
+from atoll.session.frames import watch_script
 from atoll.session.graceful_shutdown import (
     SIGNALLED,
     SigtermNotice,
@@ -40,7 +41,6 @@ from atoll.session.graceful_shutdown import (
 )
 from atoll.session.island_checkpoints import IslandCheckpoints
 from atoll.session.progress import AttachedMethod
-from atoll.session.script_end import watch_script
 from atoll.session.script_loops import ScriptLoops
 from atoll.session.siblings import Sibling
 from atoll.session.stranded import Stranding
@@ -189,6 +189,17 @@ class Lifetime(Connection):
             while not self._client.leave(reason, timeout_s) and self.activity.data_clock() < end_s:
                 pass
 
+    def _tell_of_finish(self, timeout_s: float) -> None:
+        """The job would wait for an island that it has given up in an outage, and that has finished
+        meanwhile. That island registers once more, only to leave."""
+        membership = self._client.membership()
+        if membership.was_cut_off and isinstance(membership.ended, errors.Expelled):
+            self._ending.wait()
+            with contextlib.suppress(errors.AtollError):
+                self._client.renew()
+                self._client.wait(lambda state: state.is_listening, timeout_s)
+                self._client.leave(Departure.FINISHED, timeout_s)
+
     def _let_joiners_fetch(self) -> None:
         """A joiner takes the script's variables just after the round, perhaps from this island."""
         if getattr(self._method, "is_awaited", False) and not self.wind_down.is_stopped:
@@ -286,6 +297,10 @@ class Lifetime(Connection):
         is_asked |= isinstance(error, errors.Expelled) and error.reason == Departure.REGROUPED.value
         is_leaving = self.wind_down.is_asked
         has_ended_loop = is_live and is_success(error) and not is_leaving and self.shard == 0
+        is_new_job = self.settings.coordinator and not self._reporter.now.round
+        if has_ended_loop and is_new_job and self.script.is_idle and not self.training.is_over:
+            text = "%s: the script has ended without a step; if it resumes by itself, %s"
+            logger.warning(text, self.script.line, self.script.use_epochs)
         if has_ended_loop and (steps := getattr(self._method, "unfinished_steps", 0)):
             logger.warning(
                 "the stored model lacks this island's last %d steps, which were not exchanged; "
@@ -304,6 +319,8 @@ class Lifetime(Connection):
             if reason is Departure.FINISHED:  # The job is not complete before it is stored.
                 self._ending.wait(math.inf if self.progress.is_at_limit else _SAVING_IN_VIEW_S)
             self._leave_view(reason, timeout_s)
+        if reason is Departure.FINISHED and not is_leaving:
+            self._tell_of_finish(timeout_s)
         if not (is_success(error) or is_asked) and self._ending.may_hold_the_last_copy:
             self._ending.last.store()
         if self.wind_down.is_stopped:  # Followers fetch the last round while it is stored.

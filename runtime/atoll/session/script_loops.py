@@ -10,28 +10,29 @@ run yet. Three rules make each line count once:
 
 The same holds for a joiner, and for an island that is back after an outage.
 
+The code after an epoch counts on its batches, for example to divide by their number. Under
+`Session.epochs`, a loop that has none left therefore gets one step's batches again, without effect.
+
 Thread: the user's.
 """
 
 from __future__ import annotations
 
-import inspect
+import contextlib
 import os
-import sysconfig
 import threading
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
-from types import CodeType, FrameType
-from typing import Any, Protocol
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data.batches import Limits
+from atoll.session.frames import line_of, package_of_caller, scopes_of, script_frames
 
-_LIBRARIES = tuple(
-    f"{folder}{os.sep}"
-    for folder in (Path(__file__).parents[1], *map(sysconfig.get_path, ("stdlib", "purelib")))
-)
+if TYPE_CHECKING:
+    from atoll.session.kept_variables import KeptVariable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,21 +69,25 @@ def place_of(state: Mapping[str, Any]) -> Place | None:
 class Observer(Protocol):
     """Knows the variables of the script's loops. `LoopState` implements it."""
 
-    def on_keep(self) -> None: ...
-    def on_begin(self) -> None: ...
-    def on_arrival(self, *, has_repeated: bool) -> None: ...
+    def on_keep(self, *keys: str) -> None: ...
+    def on_begin(self, number: int) -> None: ...
+    def on_batch(self) -> None: ...
+    def on_arrival(self) -> None: ...
+    def on_step(self) -> None: ...
     def on_end(self) -> None: ...
+    def after_epoch(self) -> None: ...
     def on_outdated(self, objects: str) -> None: ...
-    def on_step(self) -> bool:
-        """Returns whether the rest of the loop's body may change what is restored."""
-
+    def without_effect(self) -> contextlib.AbstractContextManager[Callable[[], None]]: ...
     def missed_line(self) -> str:
         """Returns the line of the job's loop, if that is in the running script."""
 
-    def skipped_loop(self, frames: Sequence[FrameType]) -> str:
-        """Returns which loop after the method has begun at its end, if any has."""
 
-    def blame_for_leaving(self) -> str: ...
+def bound(names: Iterable[str]) -> list[KeptVariable]:
+    """Returns the variables that these names mean to the script's running line. Raises
+    MisuseError."""
+    from atoll.session.kept_variables import KeptVariable
+
+    return [KeptVariable(name, script_frames()) for name in names]
 
 
 class ScriptLoops:
@@ -96,11 +101,21 @@ class ScriptLoops:
         """The job's place, until the script has arrived there."""
         self.frames: list[FrameType] = []
         """The script's frames around the running loop, innermost first."""
-        self.kept: dict[str, list[FrameType]] = {}
-        """The names of `Session.keep`, each with the frames around that call."""
+        self.line = "the script"
+        """The line of that loop, or else of the method."""
+        self.files: set[str] = set()
+        """Those of the script's frames around the method."""
+        self.kept: dict[str, KeptVariable] = {}
+        """The variables of `Session.keep`."""
+        self.data: tuple[object, ...] = ()
+        """What the script has given to `Session.batches`."""
+        self.is_private: Callable[[], bool] = bool
+        """Whether that data must stay at its site."""
+        self.words = {"calls": "session", "count": "n", "steps": "outer.position.steps"}
+        """How messages name the calls that this script can make."""
+        self.words["leaving"] = "session.leaving"
         self.has_batches = False
         """Whether the running loop has given any."""
-        self.accumulate = 1
         self.has_epochs = False
         """Whether the script uses `Session.epochs`."""
         self.counts_passes = False
@@ -111,11 +126,12 @@ class ScriptLoops:
         self._deferred: list[Callable[[], object]] = []
         self._renewals: list[Callable[[], object]] = []
         self._restore_model: Callable[[], object] = bool
-        self._made_at: dict[CodeType, int] = {}
-        self._before_loop: list[FrameType] = []  # around the method, until a loop or a step
-        self._thread, self._has_stepped = 0, False
+        self._around_method: list[FrameType] | None = None  # until a loop begins
+        self._package, self._thread, self._has_stepped = "", 0, False
         self._steps_in_body: int | None = None
-        self._has_tail = self._has_repeated = self._takes_several_steps = False
+        self._takes_several_steps = False
+        self._is_new = True  # whether the running loop has other limits than the one before
+        self._repeating, self._undo = contextlib.ExitStack(), list[Callable[[], None]]()
 
     # --- restoring --------------------------------------------------------------------------------
 
@@ -152,14 +168,7 @@ class ScriptLoops:
         if self.due is not None and line and not (self._loops or self.has_epochs):
             return errors.LoopError(
                 f"the script has ended without entering its loop in {line}, where the job is in "
-                f"epoch {self.due.start.epoch}. If it resumes by itself, leave that to "
-                "session.epochs(n), which begins at the job's epoch"
-            )
-        may_skip = self.due is None and not self.has_epochs
-        if may_skip and self.observer and (loop := self.observer.skipped_loop(self._before_loop)):
-            return errors.LoopError(
-                f"{loop} and so runs no epoch, although the job has stored none. If the script "
-                "resumes by itself, leave that to session.epochs(n)"
+                f"epoch {self.due.start.epoch}. If it resumes by itself, {self.use_epochs}"
             )
         if self.due is None or self.place is None or not self.is_behind:
             return None
@@ -168,20 +177,39 @@ class ScriptLoops:
                 f"the script has left its epoch {self.place.start.epoch}, which the job had "
                 "finished while this island was away; start it again"
             )
-        blame = "" if self.observer is None else self.observer.blame_for_leaving()
         return errors.LoopError(
             f"the script has ended in its epoch {self.place.start.epoch}, before it has reached "
             f"the job's epoch {self.due.start.epoch}. The epochs that the job has finished give no "
-            f"batches{blame}; loop over session.epochs(n), which begins at the job's epoch"
+            f"batches in {self.line}; {self.use_epochs}"
         )
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the script has made its method, and neither begun a loop nor taken a step."""
+        return bool(self.observer and self._around_method) and not (
+            self._has_stepped or self.has_epochs
+        )
+
+    @property
+    def use_epochs(self) -> str:
+        return "loop over {calls}.epochs({count}), which begins at the job's epoch".format(
+            **self.words
+        )
+
+    def scopes(self) -> dict[str, Any]:
+        """Returns the holders of the script's variables: those around its loop, or else those that
+        run now, or else those around the method."""
+        is_live = self._around_method and threading.get_ident() == self._thread
+        own = script_frames(self._package) if is_live else ()
+        return scopes_of(self.frames or own or self._around_method or ())
 
     # --- saving -----------------------------------------------------------------------------------
 
     @property
     def is_before_tail(self) -> bool:
-        """Whether the loop's body has yet to change its state for the step that it has taken."""
+        """Whether the loop's body may yet change its state for the step that it has taken."""
         is_in_step = self._steps_in_body == 1 and threading.get_ident() == self._thread
-        return is_in_step and self._has_tail and not self._takes_several_steps
+        return is_in_step and not self._takes_several_steps
 
     def after_body(self, action: Callable[[], object]) -> None:
         """Runs `action` once the script's state belongs to the last step, which may be now."""
@@ -201,27 +229,31 @@ class ScriptLoops:
 
     # --- the script's calls -----------------------------------------------------------------------
 
-    def assume_made_at(self, lines: dict[CodeType, int]) -> None:
-        """Takes the script's lines that have asked for a method which is made inside its loop."""
-        self._made_at = lines
+    def note_method(self, *, is_trainers: bool = False) -> None:
+        """Notes where the script makes its method. A trainer's callback keeps that trainer's state
+        by itself."""
+        if self._around_method is None:
+            self._package, self._thread = package_of_caller(), threading.get_ident()
+            frames = script_frames(self._package)
+            self._around_method, self.line = [] if is_trainers else frames, line_of(frames)
+            self.files = {os.path.basename(one.f_code.co_filename) for one in frames}
 
-    def method_made_at(self) -> dict[CodeType, int]:
-        """Returns the script's running lines as of the first call. A loop around them is one over
-        trainings."""
-        if not self._made_at:
-            self._before_loop = script_frames()
-            self._made_at = {one.f_code: one.f_lineno for one in self._before_loop}
-        return self._made_at
+    def keep(self, variables: Iterable[KeptVariable]) -> None:
+        """Several objects may name an attribute alike before the first loop. Later, a name stands
+        for the same variable in another call of its function."""
+        for one in variables:
+            key = one.name
+            while key in self.kept and self.kept[key].owner is not one.owner and not self.place:
+                key += "'"
+            self.kept[key] = one
+            if self.observer is not None:
+                self.observer.on_keep(key)
 
-    @property
-    def line_of_method(self) -> str:
-        """The script's line that has made the method."""
-        return next((line_in(*place) for place in self._made_at.items()), "the method")
-
-    def keep(self, names: tuple[str, ...]) -> None:
-        self.kept |= dict.fromkeys(names, script_frames(package_of_caller()))
+    def after_epoch(self) -> None:
+        """Called when the script asks for another epoch or loop."""
+        self._stop_repeating()
         if self.observer is not None:
-            self.observer.on_keep()
+            self.observer.after_epoch()
 
     def next_epoch(self, end: int, passes: int, first: int = 0) -> Start | None:
         """Begins the script's next epoch, or the job's if that is later. Returns None at `end`."""
@@ -241,28 +273,32 @@ class ScriptLoops:
         self._start, self._loops, self._next_epoch = start, start.loops, start.epoch + 1
         return start
 
-    def begin(self, limits: Limits, *, counts_passes: bool, accumulate: int) -> int:
+    def begin(self, limits: Limits, *, counts_passes: bool) -> int:
         """Counts a loop, and returns its number."""
         self.flush()
         passes = (limits.epochs or 1) - 1
         start = self._start or Start(epoch=self._loops, loops=self._loops, passes=passes)
-        self._loops, self._before_loop = self._loops + 1, []
-        self.counts_passes, self.accumulate = counts_passes, accumulate
+        self._loops, self._around_method, self.counts_passes = self._loops + 1, [], counts_passes
+        self._is_new = self.place is None or self.place.limits != limits
         if self.due is not None and self.due.number and self.due.limits == limits:
             self._loops = max(self._loops, self.due.number)
         self.place = Place(number=self._loops, limits=limits, start=start)
         return self._loops
 
     def following(
-        self, batches: Iterator[Any], package: str, restore_model: Callable[[], object]
+        self,
+        batches: Iterator[Any],
+        restore_model: Callable[[], object],
+        spare: Callable[[], Iterable[Any]] = tuple,
     ) -> Generator[Any, None, None]:
-        """Yields the batches of the loop that has begun. `package` has asked for them."""
-        self.frames, self._restore_model = script_frames(package), restore_model
+        """Yields the batches of the loop that has begun. `spare` returns those of some step."""
+        package, self._restore_model = package_of_caller(), restore_model
+        self.frames, self._steps_in_body = script_frames(package), None
         place, self.has_batches, self._thread = self.place, False, threading.get_ident()
-        self._steps_in_body = None
+        self.line = line_of(self.frames)
         try:
             if self.observer is not None:
-                self.observer.on_begin()
+                self.observer.on_begin(self._loops)
             self._load()
             self._arrive(has_batch=False)
             for renew in self._renewals:
@@ -270,12 +306,15 @@ class ScriptLoops:
             for batch in batches:
                 self._arrive(has_batch=True)
                 self.has_batches, self._steps_in_body = True, 0
+                if self.observer is not None:
+                    self.observer.on_batch()
                 yield batch
-                self._steps_in_body = None
+                self.frames, self._steps_in_body = script_frames(package), None
                 self._load()
                 self.flush()
             self._arrive(has_batch=False)
-            self._has_repeated |= self.is_behind
+            if self._start is not None and self._is_new and not self.has_batches:
+                yield from self._repeat(spare)
         finally:
             # An abandoned iterator may be closed late, and on any thread.
             if self.place is place and self._thread == threading.get_ident():
@@ -285,18 +324,46 @@ class ScriptLoops:
         """Called when the script has taken a step, before the method acts on it."""
         self.flush()
         self._loads, self._renewals, self.due, self._has_stepped = [], [], None, True
-        self._before_loop = []
         if self._steps_in_body is not None:
             self._steps_in_body += 1
             self._takes_several_steps |= self._steps_in_body > 1
-            self._has_tail = self.observer is not None and self.observer.on_step()
+        if self.observer is not None:
+            self.observer.on_step()
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the loop's body runs on a batch that must have no effect."""
+        return bool(self._undo)
+
+    def undo_repeated(self) -> bool:
+        """Undoes a repeated step so far, and returns whether this is one. The script may leave its
+        loop before it asks for another batch."""
+        for undo in self._undo:
+            undo()
+        return self.is_repeating
 
     def close(self) -> None:
         """Frees the script's frames and the snapshots."""
-        self.kept, self.frames, self._before_loop, self.observer = {}, [], [], None
+        self._stop_repeating()
+        self.kept, self.frames, self._around_method, self.observer = {}, [], [], None
         self._loads, self._deferred, self._renewals, self._restore_model = [], [], [], bool
+        self.data, self.is_private = (), bool
 
     # --- internals --------------------------------------------------------------------------------
+
+    def _repeat(self, spare: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+        if self.observer is not None:
+            undo = self._repeating.enter_context(self.observer.without_effect())
+            self._undo = [undo, partial(setattr, self, "due", self.due)]
+            try:
+                yield from spare()
+            finally:
+                self.undo_repeated()
+                self._stop_repeating()
+
+    def _stop_repeating(self) -> None:
+        self._undo = []
+        self._repeating.close()
 
     def _end(self) -> None:
         self._steps_in_body = None
@@ -315,41 +382,6 @@ class ScriptLoops:
         if (self.due is None and not self._loads) or (self.is_behind and not has_batch):
             return
         self._restore_model()
-        has_repeated, self._has_repeated = self._has_repeated, False
         self._loads, self.due = [], None
         if self.observer is not None:
-            self.observer.on_arrival(has_repeated=has_repeated)
-
-
-def script_frames(package: str = "") -> list[FrameType]:
-    """Returns the running frames of the user's own code, innermost first. That of `package` counts
-    even if it is installed."""
-    frames, frame = [], inspect.currentframe()
-    while frame is not None:
-        if not is_library(frame.f_code.co_filename) or _package_of(frame) == package:
-            frames.append(frame)
-        if frame.f_code.co_name == "<module>":
-            break
-        frame = frame.f_back
-    return frames
-
-
-def line_in(code: CodeType, number: int) -> str:
-    """Names a line as messages do."""
-    return f"{os.path.basename(code.co_filename)}:{number}"
-
-
-def is_library(file: str) -> bool:
-    return file.startswith((*_LIBRARIES, "<frozen")) or "-packages" + os.sep in file
-
-
-def package_of_caller() -> str:
-    """Returns the top-level package or module of the code that has called atoll."""
-    frame = inspect.currentframe()
-    while frame is not None and _package_of(frame) == "atoll":
-        frame = frame.f_back
-    return "" if frame is None else _package_of(frame)
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", "?")).partition(".")[0]
+            self.observer.on_arrival()

@@ -28,6 +28,7 @@ from atoll.session.graceful_shutdown import (
 from atoll.session.island_checkpoints import Checkpointable
 from atoll.session.lifetime import Lifetime
 from atoll.session.progress import AttachedMethod, MethodState
+from atoll.session.script_loops import bound
 from atoll.storage.checkpoint.peek import stored_values
 from atoll.system.accelerator.given import check_given
 from atoll.system.config import SessionSettings, parse_address, parse_addresses
@@ -68,7 +69,7 @@ class Session(Lifetime):
         """
         if self._close_trained():
             self.training.script.open(self.training.following(), self)
-        self.script.method_made_at()  # A small island makes its methods in other threads.
+        self.script.note_method()  # A small island makes its methods in other threads.
 
     def job_identity(self) -> Mapping[str, Any]:
         """Returns the method and settings of the running or stored job, or none for a new one.
@@ -194,21 +195,26 @@ class Session(Lifetime):
     def keep(self, *names: str) -> None:
         """Saves and restores variables of the script, as in `session.keep("best", "waited")`.
 
-        Checkpoints hold them, and joiners get them. A variable may hold numbers, text, tensors and
-        containers of those, an object with such attributes, or anything that `keep=` takes. Call it
-        before the training loop, in the function that has the variables.
+        Checkpoints hold them whole, and joiners get them. A variable may hold numbers, text,
+        tensors, anything that `keep=` takes, and containers and objects of those. Call it before
+        the training loop, in the function that has the variables.
 
         Args:
             names: Local or global variables, or their attributes, as in "self.best".
+
+        Raises:
+            MisuseError: There is no such variable, or a part of it cannot be saved.
         """
-        self.script.keep(names)
+        self.script.keep(bound(names))
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yields the job's epochs below `count`. Use it in place of `range(count)`.
 
         After a restart or a join it begins at the job's epoch, so that the code after an epoch runs
-        once. It ends early if this island leaves. Create the training method before the loop. If
-        each epoch is one loop over `batches` without a limit, `count` gives the run's length.
+        once. If the job has no batch of an epoch left for this process, it gets one again, and that
+        step has no effect. The epochs end early if this island leaves. Create the training method
+        before the loop. If each epoch is one loop over `batches` without a limit, `count` gives the
+        run's length.
         """
         return self._data.epochs(count)
 

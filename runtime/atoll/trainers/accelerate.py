@@ -21,10 +21,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from atoll.data.batches import Limits
 from atoll.data.ranks import DataRank, data_rank_of
+from atoll.data.spare import spare_batches
 from atoll.errors import MisuseError
 from atoll.model.optimizers import unwrapped
 from atoll.model.packed import Packed, Unsendable
-from atoll.session.script_loops import package_of_caller, script_frames
+from atoll.session import frames
+from atoll.session.script_loops import bound
 from atoll.trainers.loaders import data_of, note_tokenizer, reseed
 from atoll.trainers.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
@@ -35,10 +37,18 @@ if TYPE_CHECKING:
 
     from atoll.data.sites.private import Private
     from atoll.methods.method import Method
+    from atoll.session.kept_variables import KeptVariable
 
 logger = logging.getLogger(__name__)
 
 _POSITION_FILE = "atoll.json"
+_WORDS = {
+    "calls": "{}",
+    "count": "",
+    "steps": "{}.rounds.steps_done",
+    "leaving": "{}.rounds.session.leaving",
+}
+"""What a warning advises, with the script's name for its loader."""
 
 
 def on_island(
@@ -106,9 +116,8 @@ class IslandLoader:
         self._overrides, self._loops = Overrides(), 0
         self._loss: torch.Tensor | None = None
         self._resumed: dict[str, Any] | None = None
-        self._names: tuple[str, ...] = ()
+        self._variables: list[KeptVariable] = []
         self._has_begun, self._entries = False, -1
-        self._made_at = {one.f_code: one.f_lineno for one in script_frames(package_of_caller())}
         schedules = self._schedules
         rounds.note_schedules(one.scheduler for one in schedules if one.step_with_optimizer)
         accelerator.register_save_state_pre_hook(self._save)
@@ -127,20 +136,23 @@ class IslandLoader:
 
     def keep(self, *names: str) -> None:
         """Saves and restores variables of the script, as `Session.keep` does."""
-        self._names += names
         if self.rounds.is_training:
             self.rounds.session.keep(*names)
+        else:
+            self._variables += bound(names)
 
     def epochs(self) -> Iterator[int]:
         """Yields the job's epochs from its present one on, as `Session.epochs` does."""
         self._begin()
         rounds = self.rounds
         while rounds.is_training and not rounds.session.wind_down.has_halted:
-            if (start := rounds.session.script.next_epoch(self._epochs or 1, self._loops)) is None:
+            script = rounds.session.script
+            if (start := script.next_epoch(self._epochs or 1, self._loops)) is None:
                 break
             self._loops = start.passes
             rounds.session.draws.skip_to(f"pass {start.passes}")
             yield start.epoch
+            script.after_epoch()
         self.close()
 
     def __iter__(self) -> Iterator[Any]:
@@ -152,16 +164,16 @@ class IslandLoader:
         session, script = rounds.session, rounds.session.script
         if rounds.feeds:
             limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
-            accumulate = self._accelerator.gradient_accumulation_steps
-            script.begin(limits, counts_passes=not self._steps, accumulate=accumulate)
+            script.after_epoch()
+            script.begin(limits, counts_passes=not self._steps)
             # A small island's method has it for all its shard groups.
             restore = getattr(
                 rounds.method, "restore_model", rounds.method.rounds_feed.restore_model
             )
-            batches = script.following(batches, package_of_caller(), restore)
+            batches = script.following(batches, restore, self._spare)
             session.draws.enter()
         for batch in batches:
-            if rounds.feeds and self._entries != session.comeback.count:
+            if rounds.feeds and self._entries != session.comeback.count and not script.is_repeating:
                 self._entries = session.comeback.count
                 rounds.move_anew()
             yield batch
@@ -183,6 +195,10 @@ class IslandLoader:
             if rounds.feeds and rounds.is_training and not self._steps:
                 rounds.commit()  # An outage could otherwise undo the code after the epoch.
 
+    def _spare(self) -> Iterator[Any]:
+        for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
+            yield send_to_device(batch, self._accelerator.device)
+
     def close(self) -> None:
         """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent.
 
@@ -192,12 +208,11 @@ class IslandLoader:
         self._overrides.close()
         script = rounds.session.script if rounds.is_training and not rounds.over else None
         if script is not None and (script.is_behind or (not self._loops and rounds.epoch)):
-            blame = "" if script.observer is None else script.observer.blame_for_leaving()
             error = script.why_unfinished() if script.has_epochs else None
             error = error or MisuseError(
                 f"the script stops in epoch {self._loops}, and the job is in epoch "
                 f"{rounds.epoch + 1}. Completed epochs give no batch, so they look like no "
-                f"progress{blame}; loop over loader.epochs(), which begins at the job's epoch"
+                f"progress in {script.line}; {script.use_epochs}"
             )
             rounds.end(self._model, error)
             raise error
@@ -236,7 +251,7 @@ class IslandLoader:
         accumulate, schedules = accelerator.gradient_accumulation_steps, self._schedules
         part = data_rank_in(accelerator)
         note_tokenizer(self._model, self._loader)
-        data = data_of(self._loader, part, accumulate=accumulate, seed=self._seed)
+        self._data = data = data_of(self._loader, part, accumulate=accumulate, seed=self._seed)
         batches = len(self) if data.length or hasattr(data.dataset, "__len__") else 0
         rounds.begin(
             self._model,
@@ -247,17 +262,22 @@ class IslandLoader:
             resumed=self._resumed,
             schedules=[one.scheduler for one in schedules],
             keep=self._registered(),
-            made_at=self._made_at,
         )
-        if self._names:
-            rounds.session.keep(*self._names)
-            due = rounds.session.script.due
+        script = rounds.session.script
+        held = (frames.parts_of(one) for one in frames.scopes_of(frames.script_frames()).values())
+        name = next((key for one in held for key, value in one.items() if value is self), "loader")
+        script.words = {key: text.format(name) for key, text in _WORDS.items()}
+        if variables := self._variables:
+            self._variables = []
+            script.keep(variables)
+            due = script.due
             if self._resumed and rounds.method.rounds.has_share and not (due and due.number):
                 logger.warning(
                     "the job goes on from load_state, which does not have %s; put them into an "
                     "object for accelerator.register_for_checkpointing, or leave load_state out",
-                    ", ".join(self._names),
+                    ", ".join(one.name for one in variables),
                 )
+        script.data += self, self._loader, accelerator
         if not rounds.feeds:
             reseed(self._loader, rounds.seed(self._seed))
         for one in schedules:

@@ -1,7 +1,9 @@
 """Finds the state that a script's callbacks and modules hold without declaring it.
 
-That is the attributes which the script's own classes name, and which have changed since training
-began. What cannot be put back is named in a warning after a restart.
+That is the attributes which have changed since training began, and which no library's class
+assigns. They are kept if their type or their shape shows that they hold no sample: numbers, objects
+with `state_dict()`, and tensors that were there before the first batch. With private data only
+numbers are. What is not put back is named in a warning after a restart.
 
 Thread: the user's.
 """
@@ -9,31 +11,30 @@ Thread: the user's.
 from __future__ import annotations
 
 import copy
-import dis
 import functools
-import inspect
 import itertools
-import os
-import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from types import CellType, CodeType, FunctionType
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
-from atoll.errors import MisuseError
 from atoll.model.packed import Packed, Unsendable, shard_like
-from atoll.model.stateful import stateful_of
+from atoll.model.stateful import has_state, memory_of, stateful_of
+from atoll.model.switches import Switches
 from atoll.model.tensors import local_of
+from atoll.session import frames
 from atoll.trainers.kept_state import LOST, KeptState, Part, Values
+from atoll.training.job.loop_checks.fingerprints import Fingerprints, names_of
 
 NAME_IT = "put that into an object with state_dict, and name it in AtollCallback(keep=)"
 _LIBRARIES: tuple[str, ...] = ("transformers", "trl", "lightning", "pytorch_lightning", "torch")
 _LIBRARIES += ("accelerate", "peft", "atoll", "builtins", "abc", "typing")
 _CONTAINERS = (list, dict, set, deque)
 _SCALARS = (bool, int, float, str, bytes, type(None), np.generic)
+_NUMBERS = (bool, int, float, type(None), np.number, np.bool_)
 _OBJECT = "atoll.object"
 """Marks the state of a generator, or of an object with `state_dict`."""
 _SAMPLE = 8
@@ -57,37 +58,44 @@ def declared(owner: Any, advice: str = "keep only numbers, text and tensors in i
 
 def undeclared(owner: object, kept: KeptState, known: Collection[object], advice: str) -> Part:
     """Keeps an object's attributes, apart from the `known` objects, which are kept elsewhere."""
-    one = _Attributes(owner, known, lambda: kept.has_sites)
-    return Part(one.read, one.load, advice, is_of_site=True, may_be_large=True)
+    one = _Attributes(owner, known, lambda: kept.is_private)
+    return Part(one.read, one.load, advice, True, True, one.still_lacks, _numbers_in)
 
 
 def switches(model: torch.nn.Module) -> Part:
     """Keeps which parameters a hook has frozen, and numbers such as dropout that it has set."""
+    (own := Switches(model)).begin()
+    return Part(
+        lambda: {"changed": own.changed()},
+        lambda values: own.load(values["changed"], undoes_others=True),
+    )
 
-    def every() -> dict[str, tuple[object, str]]:
-        found = {
-            f"{path} {name}": (module, name)
-            for path, module in model.named_modules()
-            for name, value in vars(module).items()
-            if type(value) is float and path
-        }
-        return found | {path: (one, "requires_grad") for path, one in model.named_parameters()}
 
-    places = every()
-    first = {key: getattr(*place) for key, place in places.items()}
+def variables(model: torch.nn.Module, known: Collection[object]) -> Part:
+    """Compares the script's variables and its hooks' closures. Add it after the other parts."""
+    callers, is_begun = frames.script_frames(""), False
+    classes = {one.__name__: one for one in map(type, known) if frames.is_of_script(one)}
+    tensors = [*model.parameters(), *model.buffers()]
+    ids = {*map(id, (*known, *tensors, *model.modules()))}
 
-    def read() -> Values:
-        now = {key: getattr(*place) for key, place in places.items()}
-        is_new = {
-            key: type(now[key]) is type(old) and now[key] != old for key, old in first.items()
-        }
-        return {"changed": {key: value for key, value in now.items() if is_new[key]}}
+    def apart() -> set[int]:
+        owners = (one for one in known if type(one).__name__ in classes)
+        return ids | {id(part) for one in owners for part in frames.parts_of(one).values()}
 
-    def load(values: Values) -> None:
-        for key in places.keys() & {*values["changed"], *read()["changed"]}:
-            setattr(*places[key], values["changed"].get(key, first[key]))
+    prints = Fingerprints(apart, {*map(memory_of, tensors)})
 
-    return Part(read, load)
+    def scopes() -> dict[str, Any]:
+        nonlocal is_begun
+        found = frames.scopes_of(callers) | {"classes": classes}
+        if not is_begun:
+            prints.begin(found, is_first=True)
+        is_begun = True
+        return found
+
+    def load(values: Values) -> list[str]:
+        return [f"`{name}`" for name in names_of(prints.differing(scopes(), values["prints"]))]
+
+    return Part(lambda: {"prints": prints.state(scopes())}, load, NAME_IT, is_of_site=True)
 
 
 class _Attributes:
@@ -95,31 +103,43 @@ class _Attributes:
 
     def __init__(self, owner: object, known: Collection[object], is_private: Callable[[], bool]):
         self._owner, self._is_private = owner, is_private
-        self._kind: Any = type(owner)
+        self._of_library = frames.assigned_by(
+            (*itertools.filterfalse(is_of_script, type(owner).__mro__),)
+        )
         self._known = {id(one): one for one in known}
         models = (one for one in known if isinstance(one, torch.nn.Module))
         self._parameters = {id(one) for model in models for one in model.parameters()}
         self._first: dict[str, tuple[object, object]] | None = None
+        self._shapes: dict[str, object] = {}
         self._changed: set[str] = set()
 
     def read(self) -> Values:
         own = {path: vars(holder)[name] for path, holder, name in self._places(self._owner)}
-        outside = dict(self._outside())
         if self._first is None:
             self._first = {
                 path: (_summary(value), copy.copy(value) if _is_plain(value) else self)
-                for path, value in (own | outside).items()
+                for path, value in own.items()
             }
-        for path, value in (own | outside).items():
+            self._shapes = {path: _shapes_of(value) for path, value in own.items()}
+        for path, value in own.items():
             if path not in self._changed and _summary(value) != self._first.get(path, [None])[0]:
                 self._changed.add(path)
-        values = {path: _state_of(value) for path, value in own.items() if path in self._changed}
-        # They may hold samples, which must not leave a site with data of its own.
-        lost = [path for path, one in values.items() if self._is_private() or not _is_sendable(one)]
-        if lost:  # The other attributes may depend on those.
-            lost, values = [*values], {}
-        lost += [path for path in outside if path in self._changed]
-        return values | {LOST: [*map(self._described, lost)]}
+        changed = {path: value for path, value in own.items() if path in self._changed}
+        values = {p: _state_of(one) for p, one in changed.items() if self._holds_no_sample(p, one)}
+        values = {path: one for path, one in values.items() if _is_sendable(one)}
+        return values | {LOST: [path for path in changed if path not in values]}
+
+    def still_lacks(self, paths: list[str]) -> list[str]:
+        """An attribute that does not exist yet cannot matter."""
+        own = {path for path, _, _ in self._places(self._owner)}
+        return [f"`{path}`" for path in paths if path in own]
+
+    def _holds_no_sample(self, path: str, value: Any) -> bool:
+        if _is_number(value) or self._is_private():
+            return _is_number(value)
+        if has_state(value) or (type(value) in (list, deque) and all(map(_is_number, value))):
+            return True
+        return (shapes := _shapes_of(value)) is not None and shapes == self._shapes.get(path)
 
     def load(self, values: Values) -> list[str]:
         """Returns the names of the attributes that it has left as they are."""
@@ -140,79 +160,42 @@ class _Attributes:
             elif holder is None or not _assign(holder, name, own, value):
                 lost.append(path)
             self._changed.add(path)
-        return [*map(self._described, lost)]
-
-    def _described(self, path: str) -> str:
-        """Adds the last line that names it, which is seldom the constructor's."""
-        name, functions = path.rpartition(" ")[2].partition(".")[0], self._functions()
-        lines = [line for one in functions for line in _lines_of(one.__code__).get(name, ())]
-        return f"{path} ({lines[-1]})" if lines else path
-
-    def _functions(self) -> list[FunctionType]:
-        own = (one for one in vars(self._owner).values() if isinstance(one, FunctionType))
-        return [*_functions_of(self._kind), *filter(is_of_script, own)]
+        return [f"`{path}`" for path in lost]
 
     def _places(self, holder: object, prefix: str = "") -> Iterator[tuple[str, object, str]]:
-        names = vars(holder) if prefix else _names_in(self._kind)
         for name, value in [*vars(holder).items()]:
-            if name not in names or self._is_elsewhere(value):
+            if (name in self._of_library and not prefix) or self._is_elsewhere(value):
                 continue
             if _is_helper(value) and prefix.count(".") < 2:
                 yield from self._places(value, f"{prefix}{name}.")
             else:
                 yield prefix + name, holder, name
 
-    def _outside(self) -> Iterator[tuple[str, object]]:
-        """Yields the variables of the script that the owner's functions use."""
-        for function in self._functions():
-            code, scope = function.__code__, function.__globals__
-            found = {name: scope[name] for name in _names_of(code) if name in scope}
-            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-                found[name] = None if cell == CellType() else cell.cell_contents
-            for name, value in found.items():
-                if _is_plain(value):
-                    yield f"the script's variable {name}", value
-
     def _is_elsewhere(self, value: object) -> bool:
         if isinstance(value, torch.nn.Module):
             return any(id(one) in self._parameters for one in value.parameters())
         is_known = id(value) in self._known or id(value) in self._parameters
-        return is_known or isinstance(value, torch.optim.Optimizer)
+        return is_known or isinstance(value, (torch.optim.Optimizer, *frames.CODE))
 
 
-@functools.cache
-def _functions_of(kind: type) -> list[FunctionType]:
-    members = (one for base in filter(is_of_script, kind.__mro__) for one in vars(base).values())
-    unwrapped = (inspect.unwrap(one) for one in members if isinstance(one, FunctionType))
-    return [one for one in unwrapped if isinstance(one, FunctionType)]
+def _is_number(value: Any) -> bool:
+    return isinstance(value, _NUMBERS) or (torch.is_tensor(value) and not value.dim())
 
 
-@functools.cache
-def _names_of(code: CodeType) -> frozenset[str]:
-    inner = (_names_of(one) for one in code.co_consts if isinstance(one, CodeType))
-    return frozenset(code.co_names).union(*inner)
+def _numbers_in(values: Values) -> Values:
+    lost = [path for path, one in values.items() if not (_is_number(one) or path == LOST)]
+    kept = {path: one for path, one in values.items() if _is_number(one)}
+    return kept | {LOST: [*values.get(LOST, ()), *lost]}
 
 
-@functools.cache
-def _lines_of(code: CodeType) -> dict[object, list[str]]:
-    """Returns for each name the line that last assigns it, or else the last that reads it."""
-    steps = sorted(dis.get_instructions(code), key=lambda one: one.opname.startswith("STORE"))
-    return {
-        one.argval: [f"{os.path.basename(code.co_filename)}:{one.positions.lineno}"]
-        for one in steps
-        if isinstance(one.argval, str) and one.positions
-    }
-
-
-@functools.cache
-def _names_in(kind: type) -> frozenset[str]:
-    names = frozenset[str]().union(*(_names_of(one.__code__) for one in _functions_of(kind)))
-    return names - {"training", "trainer", "state", "control"} if _is_framed(kind) else names
-
-
-def _is_framed(kind: type) -> bool:
-    """Returns whether a library gives the class attributes that the trainer keeps by itself."""
-    return issubclass(kind, torch.nn.Module) or hasattr(kind, "training_step")
+def _shapes_of(value: Any, depth: int = 3) -> object:
+    """Returns the layout of tensors, numbers and their containers; None for anything else."""
+    if isinstance(value, torch.Tensor | np.ndarray) or _is_number(value):
+        return tuple(getattr(value, "shape", ()))
+    if not (depth and isinstance(value, (dict, *frames.SEQUENCES))):
+        return None
+    parts = {key: _shapes_of(one, depth - 1) for key, one in frames.parts_of(value).items()}
+    return None if None in parts.values() else parts
 
 
 def _is_plain(value: object) -> bool:
@@ -221,27 +204,13 @@ def _is_plain(value: object) -> bool:
 
 def _is_helper(value: object) -> bool:
     """Returns whether it is a small class of the script's, such as a meter or a stopper."""
-    kind = type(value)
-    is_own = kind.__module__ == "types" or kind.__module__.partition(".")[0] not in _installed()
-    is_object = hasattr(value, "__dict__") and not inspect.isroutine(value)
-    is_object &= not (inspect.ismodule(value) or isinstance(value, _CONTAINERS))
+    is_own = type(value) is SimpleNamespace or frames.is_of_script(value)
+    is_object = hasattr(value, "__dict__") and not isinstance(value, _CONTAINERS)
     return is_own and is_object and not hasattr(value, "state_dict")
 
 
-@functools.cache
-def _installed() -> frozenset[str]:
-    files = {name: getattr(one, "__file__", None) or "" for name, one in [*sys.modules.items()]}
-    packages = (name for name, file in files.items() if "-packages" in str(file))
-    return frozenset((*packages, *sys.stdlib_module_names, *_LIBRARIES)) - {"__main__"}
-
-
 def _state_of(value: object) -> object:
-    if _is_plain(value):
-        return value
-    try:
-        return {_OBJECT: stateful_of("attribute", value).state()}
-    except MisuseError:
-        return value
+    return {_OBJECT: stateful_of("attribute", value).state()} if has_state(value) else value
 
 
 def _assign(holder: object, name: str, own: Any, value: Any) -> bool:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import itertools
 import json
 import sys
@@ -28,6 +27,7 @@ from transformers import Trainer, TrainerCallback
 import atoll
 from atoll.data.ranks import DataRank
 from atoll.errors import MisuseError
+from atoll.session import frames
 from atoll.trainers.accelerate import check_accelerator, data_rank_in, unwrapped_if_alone
 from atoll.trainers.huggingface_inline import feed, has_inline_loop
 from atoll.trainers.huggingface_state import (
@@ -166,7 +166,7 @@ class AtollCallback(TrainerCallback):
         if not self._is_repeating:
             self._phase, self._frame = "step", _calling_frame()
             if self._is_inline:  # This loop replaces the tensor at every batch.
-                self._trainer._tr_loss = self._frame.f_locals["tr_loss"]
+                self._trainer._tr_loss = frames.parts_of(self._frame)["tr_loss"]
             self.rounds.step(loss)
         if self.rounds.over:
             control.should_training_stop = True
@@ -389,7 +389,7 @@ class AtollCallback(TrainerCallback):
         """Returns the gradient's norm and the learning rate, which only the loop knows."""
         if self._frame is None:
             return list(self._place.get("last_step", (None, None)))
-        return [*map(self._frame.f_locals.get, ("grad_norm", "learning_rate"))]
+        return [*map(frames.parts_of(self._frame).get, ("grad_norm", "learning_rate"))]
 
     def _resume(self) -> int:
         trainer, place = self._trainer, self._place
@@ -469,14 +469,11 @@ class AtollCallback(TrainerCallback):
 
 def _caller() -> dict[str, Any]:
     """Returns the variables of the Trainer's method that has called. Callbacks get no trainer."""
-    return dict(_calling_frame().f_locals)
+    return frames.parts_of(_calling_frame())
 
 
 def _calling_frame() -> FrameType:
-    frame = inspect.currentframe()
-    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
-        frame = frame.f_back
-    if frame is None:
+    if (frame := frames.frame_of_method(Trainer)) is None:
         raise MisuseError("AtollCallback must be called by a transformers.Trainer")
     return frame
 
@@ -509,7 +506,7 @@ def _check(trainer: Any) -> None:
 
 def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
     args, kind = trainer.args, type(trainer)
-    if not ("_run_epoch" in (frame := _calling_frame()).f_code.co_names or has_inline_loop(frame)):
+    if not ("_run_epoch" in frames.names_in(frame := _calling_frame()) or has_inline_loop(frame)):
         is_old = frame.f_globals["__name__"] == "transformers.trainer"
         return (
             "transformers is older than 4.51"

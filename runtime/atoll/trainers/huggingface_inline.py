@@ -8,11 +8,12 @@ Thread: the user's.
 
 from __future__ import annotations
 
-import ctypes
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
+
+from atoll.session import frames
 
 _VARIABLES = {
     *("train_dataloader", "len_dataloader", "num_train_epochs", "epochs_trained", "tr_loss"),
@@ -23,21 +24,21 @@ _VARIABLES = {
 def has_inline_loop(frame: FrameType) -> bool:
     """Returns whether the frame runs Transformers' own loop of these releases."""
     is_theirs = frame.f_globals["__name__"] == "transformers.trainer"
-    return is_theirs and set(frame.f_code.co_varnames) >= _VARIABLES
+    return is_theirs and frames.names_in(frame) >= _VARIABLES
 
 
 def feed(frame: FrameType, next_pass: Callable[[], Iterator[Any] | None]) -> None:
     """Has the loop take each epoch's batches from `next_pass`, until a callback stops it."""
-    frame.f_locals.update(
-        train_dataloader=_Passes(next_pass),
-        len_dataloader=sys.maxsize,
-        num_train_epochs=sys.maxsize,
-        epochs_trained=0,
-        steps_trained_in_current_epoch=0,
-        resume_from_checkpoint=None,
-    )
-    if sys.version_info < (3, 13):  # Since then, f_locals writes through (PEP 667).
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    replaced = {
+        "train_dataloader": _Passes(next_pass),
+        "len_dataloader": sys.maxsize,
+        "num_train_epochs": sys.maxsize,
+        "epochs_trained": 0,
+        "steps_trained_in_current_epoch": 0,
+        "resume_from_checkpoint": None,
+    }
+    for name, value in replaced.items():
+        frames.set_part(frame, name, value)
 
 
 class _Passes:

@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Any
 from transformers.trainer_callback import ExportableState
 
 from atoll.trainers import final_model
-from atoll.trainers.attributes import NAME_IT, declared, is_of_script, switches, undeclared
+from atoll.trainers.attributes import (
+    NAME_IT,
+    declared,
+    is_of_script,
+    switches,
+    undeclared,
+    variables,
+)
 from atoll.trainers.former_bests import FormerBests
 from atoll.trainers.kept_state import KeptState, Part, Values, bytes_of
 from atoll.trainers.loaders import gathered
@@ -64,6 +71,7 @@ class TrainerParts:
             if is_of_script(type(callback)) and not (is_exported and is_of_script(callback.state)):
                 name = f"this {name}" if is_exported else name
                 kept.parts[name] = undeclared(callback, kept, known, _EXPORT)
+        kept.parts["the script"] = variables(trainer.model, known)
 
     def _read_counters(self) -> Values:
         trainer, log = self._trainer, self._trainer.state.log_history

@@ -35,6 +35,9 @@ Values = dict[str, Any]
 LOST = "atoll.lost"
 """A part lists under this key the names of what it cannot give."""
 
+_IS_CHECKED = "is_checked"
+"""A state without this key is of 0.5, and may hold samples."""
+
 _MANY_ITEMS = 4096
 """Packing a longer list would take more than 10 ms in each round."""
 
@@ -46,6 +49,8 @@ class Part:
     Attributes:
         advice: Says what to change if some of it is lost.
         is_of_site: It depends on the site's data, so an island with other data does not take it.
+        still_lacks: Returns those of the `LOST` names that matter to this process.
+        of_0_5: Removes what may be samples from the values that 0.5 has stored.
         may_be_large: Its large values are copied only for checkpoints and joiners.
     """
 
@@ -54,6 +59,8 @@ class Part:
     advice: str = ""
     is_of_site: bool = False
     may_be_large: bool = False
+    still_lacks: Callable[[list[str]], list[str]] = list
+    of_0_5: Callable[[Values], Values] = dict
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +82,7 @@ class KeptState:
         """Whether there is a state to `restore`, and whether it is the one that was `stored`."""
         self.is_own = self.is_of_site = True
         """Whether the restored state is this process's, or of an island with the same data."""
+        self.is_declared_private = False
         self._small = stored["small"].clone() if stored else None
         self._large: dict[str, Values] = _decoded(stored["large"]) if stored else {}
         self._first: torch.Tensor | None = None
@@ -99,6 +107,7 @@ class KeptState:
 
     def attach(self, method: Method) -> None:
         self._method = method
+        self._drop_samples()
 
     # --- copying ----------------------------------------------------------------------------------
 
@@ -165,7 +174,7 @@ class KeptState:
                 (large.setdefault(name, {}) if is_large else own)[key] = value
                 if not _is_long(value) and any(map(_is_on_device, tree_leaves(value))):
                     on_device.append((name, key))
-        state = {"parts": small, "on_device": on_device, **self._origin()}
+        state = {"parts": small, "on_device": on_device, _IS_CHECKED: True, **self._origin()}
         return _Copy(_encoded(state), large, self._method.steps_taken)
 
     def _origin(self) -> Values:
@@ -179,16 +188,33 @@ class KeptState:
         roster = None if self._method is None else self._method.ledger.roster
         return roster is not None and len(roster.sites) > 1
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the samples must stay at their site."""
+        return self.is_declared_private or self.has_sites
+
     # --- restoring --------------------------------------------------------------------------------
+
+    def _drop_samples(self) -> None:
+        """The loaded state is passed on as it is, until this island has ended a round."""
+        if self._small is None or not self.is_declared_private:
+            return
+        if _IS_CHECKED not in (state := _decoded(self._small)):
+            for parts in (state["parts"], self._large):
+                for name in parts.keys() & self.parts.keys():
+                    parts[name] = self.parts[name].of_0_5(parts[name])
+            self._small = _encoded(state)
 
     def _load_small(self, state: Values) -> None:
         # The state is empty until the job's first step, to which an outage can take it back.
         self._small = state["small"].clone() if state else self._first
         self._large, self._marked = self._large if self._has_new_large else {}, None
         self.is_pending, self.is_stored = self._small is not None, False
+        self._drop_samples()
 
     def _load_large(self, state: dict[str, Values]) -> None:
         self._large, self._has_new_large = state, True
+        self._drop_samples()
 
     def peek(self, name: str) -> Values:
         """Returns a part of the pending state; empty if there is none."""
@@ -231,7 +257,7 @@ class KeptState:
         return was_pending
 
     def _load_part(self, name: str, part: Part, values: Values) -> None:
-        lost = values.pop(LOST, [])
+        lost = part.still_lacks(values.pop(LOST, []))
         try:
             more = part.load(shard_like(values, dict(part.read())) if part.may_be_large else values)
             lost += more if isinstance(more, list) else []

@@ -17,7 +17,14 @@ import torch
 from torchmetrics import Metric
 
 from atoll.trainers import final_model
-from atoll.trainers.attributes import NAME_IT, declared, is_of_script, switches, undeclared
+from atoll.trainers.attributes import (
+    NAME_IT,
+    declared,
+    is_of_script,
+    switches,
+    undeclared,
+    variables,
+)
 from atoll.trainers.former_bests import FormerBests
 from atoll.trainers.kept_state import LOST, KeptState, Part, Values
 from atoll.trainers.lightning_classes import classes
@@ -50,7 +57,9 @@ class TrainerParts:
         kept.parts |= {
             "model": switches(module),
             "precision": Part(plugin.state_dict, lambda one: one and plugin.load_state_dict(one)),
-            "torchmetrics": Part(self._read_states, self._load_states, NAME_IT, True, True),
+            "torchmetrics": Part(
+                self._read_states, self._load_states, NAME_IT, True, True, of_0_5=_without_samples
+            ),
             "metrics": Part(self._read_logged, self._load_logged),
             type(module).__name__: undeclared(module, kept, known, NAME_IT),
         }
@@ -70,6 +79,7 @@ class TrainerParts:
             if is_of_script(kind) and not is_of_script(kind.state_dict):
                 name = f"this {name}" if name in kept.parts else name
                 kept.parts[name] = undeclared(callback, kept, known, _DECLARE)
+        kept.parts["the script"] = variables(module, [*known, trainer.datamodule])
 
     def _metrics(self) -> dict[str, Any]:
         modules = self._trainer.lightning_module.named_modules()
@@ -81,7 +91,7 @@ class TrainerParts:
             for name, one in self._metrics().items()
         }
         lists = [name for name, one in states.items() if any(map(_is_samples, one.values()))]
-        lost = lists if self._kept.has_sites else []  # They must not leave their site.
+        lost = lists if self._kept.is_private else []  # They must not leave their site.
         return {name: one for name, one in states.items() if name not in lost} | {LOST: lost}
 
     def _load_states(self, values: Values) -> None:
@@ -286,6 +296,12 @@ class _Whole:
 
     def load_state_dict(self, state: Values) -> None:
         self._module.load_state_dict(state["tensors"])
+
+
+def _without_samples(states: Values) -> Values:
+    return {
+        n: one for n, one in states.items() if n == LOST or not any(map(_is_samples, one.values()))
+    }
 
 
 def _is_samples(value: object) -> bool:

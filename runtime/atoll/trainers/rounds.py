@@ -43,7 +43,6 @@ from atoll.training.job.extra_state.schedules import counts_steps, rates_of, sch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import CodeType
 
     import torch
 
@@ -179,7 +178,6 @@ class TrainerRounds:
         keep: Mapping[str, object] | None = None,
         state: KeptState | None = None,
         in_use: Callable[[], Collection[object]] | None = None,
-        made_at: dict[CodeType, int] | None = None,
     ) -> None:
         """Joins the job and loads its parameters into the model.
 
@@ -195,7 +193,6 @@ class TrainerRounds:
             keep: Further state of the trainer, which is added to the script's `keep=`.
             state: The trainer's counters and callbacks, for `restore`.
             in_use: Returns the schedules of the moment, if a callback may replace them.
-            made_at: The script's lines before its loop, if this is called inside it.
 
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
@@ -215,6 +212,7 @@ class TrainerRounds:
         own = {id(getattr(one, "scheduler", one)) for one in given.values()}
         plateaus = {f"schedule {at}": one for at, one in enumerate(kept) if id(one) not in own}
         self.kept = state or KeptState()
+        self.kept.is_declared_private = self._private is not None
         more = {name: one for name, one in (keep or {}).items() if id(one) not in own}
         if more := plateaus | more | self.kept.keep:
             options["keep"] = more | given
@@ -225,7 +223,7 @@ class TrainerRounds:
         self.note_schedules(one for one in schedules if one not in named)
         self._session = self.join()
         try:
-            self._session.script.assume_made_at(made_at or {})
+            self._session.script.note_method(is_trainers=True)
             kind = self._method_class or _default_method(self._session)
             self._method = kind(self._session, model, optimizer, **options)
             self._rewind_schedules(optimizer, follows_metric=bool(kept))
@@ -416,7 +414,7 @@ class TrainerRounds:
         movable.rate = rate
         loop = self.method.rounds.script.loop
         loop.following.leave_alone(schedule)
-        loop.state.has_schedule = True
+        loop.state.is_moved = True
         return movable
 
     def look(self) -> None:
@@ -505,6 +503,8 @@ class TrainerRounds:
 
         Raises the same errors as `Method.step`.
         """
+        if self.is_training and self.session.script.undo_repeated():
+            return True
         if self.over:  # the trainer has ignored the request to stop
             return False
         self._losses.append(loss)

@@ -4,6 +4,7 @@ import random
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,7 +13,7 @@ from atoll.data import ledger as ledgers
 from atoll.data.batches import _batches_of
 from atoll.data.plan import Plan
 from atoll.data.ranks import DataRank
-from atoll.data.samplers import Ordered, SeededSampler, has_one_length
+from atoll.data.samplers import Ordered, SampledBatches, SeededSampler, has_one_length
 from atoll.data.sites import pacing
 from atoll.data.sites.roster import Reader
 
@@ -158,3 +159,10 @@ def test_a_later_short_pass_is_filled_up_with_a_warning(caplog):
     order = Ordered(range(12), Estimated(7), 12).sample_order(np.arange(12), seed=0, epoch=7)
     assert order.tolist() == [*range(9), 0, 1, 2]
     assert "has yielded 9 indices, although its length is 12" in caplog.text
+
+
+def test_beginning_a_pass_leaves_the_scripts_random_numbers():
+    """A restarted island begins its pass again, and must draw the same dropout."""
+    before = torch.get_rng_state()
+    SampledBatches(range(8), [[0, 1], [2, 3]], list, options={}).prepare(0, 0)
+    assert torch.equal(torch.get_rng_state(), before)

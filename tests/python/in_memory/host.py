@@ -13,10 +13,11 @@ import atexit
 import contextlib
 import itertools
 import os
+import sys
 import threading
 import time
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from atoll import _core, errors
 from atoll.control.activity import Activity
@@ -25,7 +26,7 @@ from atoll.control.membership.coordinator import CoordinatorMachine
 from atoll.control.membership.messages import Register
 from atoll.control.rpc import client
 from atoll.control.store.encode import from_json, to_json
-from atoll.session import Session
+from atoll.session import Session, frames
 from in_memory.engine import Engine, PieceQueue
 from in_memory.network import Network
 from in_memory.threads import Process, Scheduler, Signal, current_task
@@ -76,6 +77,8 @@ class Host:
         patch.setattr(Activity.__init__, "__defaults__", (time.monotonic,))
         patch.setattr(atexit, "register", _unless_of_a_session)
         patch.setattr(os, "fsync", lambda fd: None)
+        patch.setattr(frames, "_is_library", _is_harness)
+        patch.setattr(frames, "parts_of", _parts_unless_shared)
         self.start_coordinator()
         self._tick()
         return self
@@ -284,6 +287,22 @@ class Loop(asyncio.BaseEventLoop):
 
 def _no_answer(*_: object, **__: object) -> errors.CannotJoin:
     return errors.CannotJoin("the coordinator has not answered")
+
+
+_TESTS = os.path.dirname(os.path.dirname(__file__))
+
+
+@cache
+def _is_harness(file: str, _is_library=frames._is_library) -> bool:
+    """All islands share the simulation's objects, which are therefore no script's variables."""
+    is_test = os.path.basename(file).startswith("test_")
+    return _is_library(file) or (file.startswith(_TESTS) and not is_test)
+
+
+def _parts_unless_shared(holder, _parts_of=frames.parts_of) -> dict:
+    file = getattr(sys.modules.get(type(holder).__module__), "__file__", None) or ""
+    is_shared = file.startswith(_TESTS) and _is_harness(file) and not hasattr(holder, "state_dict")
+    return {} if is_shared else _parts_of(holder)
 
 
 def _without_probes(session, settings, *arguments, _init=Session.__init__) -> None:

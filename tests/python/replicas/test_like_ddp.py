@@ -21,7 +21,6 @@ from torch.utils.checkpoint import checkpoint
 
 import atoll
 from atoll.errors import MismatchError, MisuseError
-from atoll.model import tensors
 from atoll.replicas.memo import StepMemo, decode
 
 
@@ -201,7 +200,7 @@ def test_a_checkpoint_with_wrapped_names_opens(tmp_path, monkeypatch):
         outputs=lambda m, x, slot: [m._orig_mod(x)],
     )
     with monkeypatch.context() as former, atoll.join(checkpoint_settings(tmp_path)) as session:
-        former.setattr(tensors, "_WRAPPER_LEVELS", ())
+        former.setattr("atoll.model.weights.finding._WRAPPER_LEVELS", ())
         loop.replica(session, lambda states: 2 in states)
     with atoll.join(checkpoint_settings(tmp_path)) as session:
         assert list(loop.replica(session, lambda states: 3 in states)) == [3]

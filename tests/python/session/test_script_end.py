@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from atoll.session import script_end
+from atoll.session import frames
 
 START = f"""
 import atexit, runpy, sys
 def join():
-    watch_script = runpy.run_path({script_end.__file__!r})["watch_script"]
+    watch_script = runpy.run_path({frames.__file__!r})["watch_script"]
     atexit.register(lambda ask: print(ask()), watch_script())
 """
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import faulthandler
 import logging
 import os
+import random
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -43,6 +44,11 @@ def install() -> None:
     def on_session(module: Any) -> None:
         around(module.Session, "save", recorder.save)
         around(module.Session, "_close", recorder.close)
+        if places.comparison.exists():
+            around(module.Session, "batches", recorder.comparing.batches)
+
+    def on_auto(module: Any) -> None:
+        around(getattr(module, "Auto", None) or module.DiLoCo, "__init__", recorder.comparing.make)
 
     def on_backend(module: Any) -> None:
         """The backend links the processes inside an island, which no cut concerns."""
@@ -56,8 +62,19 @@ def install() -> None:
         "torch.serialization": lambda module: around(module, "save", writes.saving),
         "safetensors.torch": lambda module: around(module, "save_file", writes.saving),
     }
+    if places.comparison.exists():
+        hooks |= dict.fromkeys(("atoll.methods.auto.method", "atoll.methods.diloco"), on_auto)
+        hooks["torch"] = lambda torch: seed(torch, int(os.environ.get("ATOLL_RESTART", 0)))
     sys.meta_path.insert(0, AfterImport(hooks))
     sys.addaudithook(writes.audit)
+
+
+def seed(torch: Any, attempt: int) -> None:
+    """Gives compared runs one seed, and a restart another, unless the script sets its own."""
+    import numpy as np
+
+    for call in (random.seed, np.random.seed, torch.manual_seed):
+        call(attempt)
 
 
 def _confine_settings(recorder: Recorder) -> None:

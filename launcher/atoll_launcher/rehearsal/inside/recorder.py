@@ -13,12 +13,14 @@ import math
 import os
 import time
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from atoll_launcher.rehearsal.places import PACE, Places
 
 if TYPE_CHECKING:
+    from atoll_launcher.rehearsal.inside.comparing import Comparing
     from atoll_launcher.rehearsal.inside.training import Training
 
 _SAMPLE_S = 0.25
@@ -36,6 +38,12 @@ class Recorder:
         self._steps = 0
         self._returned_s = math.nan
         self._sampled_s = -math.inf
+
+    @cached_property
+    def comparing(self) -> Comparing:
+        from atoll_launcher.rehearsal.inside.comparing import Comparing
+
+        return Comparing(json.loads(self._places.comparison.read_text()), self._places.folder)
 
     def write(self, kind: str, **fields: object) -> None:
         """Appends a record. The file is opened anew, because a script may close descriptors."""
@@ -55,9 +63,15 @@ class Recorder:
 
     def step(self, step: Callable[..., Any], method: Any, loss: Any = None) -> Any:
         """Wraps `outer.step`."""
-        if (training := self._training) is None or training.method is not method:
+        if (
+            (training := self._training) is None
+            or training.method is not method
+            or training.is_repeating
+        ):
             return step(method, loss)
         facts = training.after_step(loss)
+        if self._places.comparison.exists():
+            self.write("state", **training.compared(self.comparing, facts["step"]))
         script_s = time.monotonic() - self._returned_s
         self._steps += 1
         slowed_s = self._wait_for_pace()

@@ -9,7 +9,7 @@ import math
 import os
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -19,6 +19,9 @@ from atoll.model.tensors import is_wrapper, local_of, parameters_of, plain_name,
 from atoll.model.weights.finding import weights_of
 from atoll.model.weights.plain import OUTSIDE
 from atoll.storage.checkpoint.pieces import is_piece, whole_numel
+
+if TYPE_CHECKING:
+    from atoll_launcher.rehearsal.inside.comparing import Comparing
 
 _WATCHED = 32
 """So many trained tensors are sampled to see whether they move."""
@@ -49,6 +52,17 @@ class Training:
         """Whether the script's thread closes the session, and no stop or fault of the job does."""
         error = sys.exception() or getattr(sys, "last_value", None)
         return self.pid == os.getpid() and not isinstance(error, errors.AtollError)
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the running step has no effect."""
+        return bool(self._session.script.is_repeating)
+
+    def compared(self, comparing: Comparing, step: int) -> dict[str, Any]:
+        """Returns the place and the state of a step."""
+        place = {"step": step, "round": self._engine.round, "epoch": self._engine.data_epoch}
+        state = comparing.state(self._session, self._model, self.method.inner, step)
+        return {"training": self.number, **place, **state}
 
     def describe(self) -> dict[str, Any]:
         """Returns the method, the model's size and shape, and its accelerator."""

@@ -248,10 +248,11 @@ class PeerMachine:
         return actions
 
     def succeed(self, former: PeerMachine) -> None:
-        """Makes this new machine the one with which an expelled process comes back."""
+        """Makes this new machine the one with which an expelled process comes back, or says that it
+        has finished."""
         self._register = replace(self._register, comes_back=True)
         self._route, self._job_secret = former._route, former._secret or former._job_secret
-        if former.draining or former._departure.reason:
+        if former.draining or former._departure.reason not in (None, Departure.FINISHED):
             self.ended = former._departure.farewell()
 
     def _dispatch(self, event: PeerEvent) -> None:

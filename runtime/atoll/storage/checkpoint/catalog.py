@@ -128,6 +128,15 @@ def survey(url: str, check: Check | None = None, *, with_aside: bool = False) ->
     return sorted(listed, key=lambda c: (c.key[0], c.created_s), reverse=True)
 
 
+def own_keys(url: str) -> set[Key]:
+    """Returns the checkpoints that have an island's own state, also if their shared state is gone,
+    and without those set aside. Raises like `survey`."""
+    folders = open_storage(url).folders()
+    stores = (open_storage(join_url(url, folder)) for folder in folders if owner_of(folder))
+    keys = {(round_of(name) or 0, stamp_of(name)) for one in stores for name in one.names()}
+    return keys - marks.aside_in(folders)
+
+
 def folders_of(checkpoint: Checkpoint) -> list[str]:
     """Returns the folder of each part, present or not."""
     any_folder = next(iter(checkpoint.parts.values())).folder

@@ -196,8 +196,9 @@ class PartStore:
     def retire(self, written: WrittenPart, keep: int) -> list[str]:
         """Deletes this process's parts that are older than the newest `keep` whole checkpoints.
 
-        Returns their names. Equally old parts of departed islands and of earlier layouts are
-        deleted too. Checkpoints that are pinned, set aside or `_spared` stay.
+        Returns their names. Equally old parts of earlier layouts and of departed islands are
+        deleted too, but for an island's last. Checkpoints that are pinned, set aside or `_spared`
+        stay.
 
         Raises OSError if the part just written cannot be read back. Older parts are then kept. If
         the checkpoint has other parts, the bad one is deleted so that their writers do not count
@@ -246,10 +247,16 @@ class PartStore:
         self.storage.clean()
         if self.number == 0 and self.count > 1:  # Single-part checkpoints are in the root.
             delete(self.root, retention.expendable(self.root.names()))
-        for folder in folders:
-            if self._prunes(folder):
-                storage = open_storage(join_url(self.job_url, folder))
-                delete(storage, retention.expendable(storage.names()))
+        pruned = {f: open_storage(join_url(self.job_url, f)) for f in folders if self._prunes(f)}
+        stored = {folder: storage.names() for folder, storage in pruned.items()}
+        alike = (self.number, self.count)
+        own = {f: one for f, one in stored.items() if (owner_of(f) or (0,))[1:] == alike}
+        last = parts.last_own_parts(own)
+        for folder, storage in pruned.items():
+            delete(
+                storage,
+                [n for n in retention.expendable(stored[folder]) if (folder, n) not in last],
+            )
         return obsolete
 
     def _prunes(self, folder: str) -> bool:

@@ -12,7 +12,7 @@ Older versions named single-part checkpoints with only 8 digits and no stamp.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import xxhash
@@ -23,6 +23,8 @@ _PART = re.compile(r"round-\d{10,19}-([0-9a-f]{16})[0-9a-f]{8}")
 
 MAX_AHEAD = 20
 """The maximum number of whole checkpoints to keep for the sake of islands that are away."""
+MAX_AWAY = 8
+"""So many islands keep their last own state, which bounds the disk if names are not used again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,6 +178,17 @@ def retention(
             return None
         oldest = min(oldest, common[0])
     return Retention(oldest=oldest, names=frozenset((verified, own[0])))
+
+
+def last_own_parts(names: Mapping[str, Collection[str]]) -> set[tuple[str, str]]:
+    """Returns the folder and the name of each island's newest own part, for the `MAX_AWAY` islands
+    that have written last. An island that is away resumes with its optimizer from there."""
+    newest = {(folder, max(own, key=_round_or_0)) for folder, own in names.items() if own}
+    return {*sorted(newest, key=lambda one: (_round_or_0(one[1]), one[0]))[-MAX_AWAY:]}
+
+
+def _round_or_0(name: str) -> int:
+    return round_of(name) or 0
 
 
 def obsolete_own_parts(names: Collection[str], *, shared: Collection[str], keep: int) -> list[str]:

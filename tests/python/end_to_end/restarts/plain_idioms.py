@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from restart_jobs import TRAINING
+
 
 @dataclass(frozen=True, kw_only=True)
 class Idiom:
@@ -17,6 +19,10 @@ class Idiom:
     objects: tuple[str, ...] = ()
     variables: tuple[str, ...] = ()
     """What a careful script names in `keep=`, and in `session.keep`."""
+    unseen: tuple[str, ...] = ()
+    """Those that atoll must report, and not restore, unless the script names them."""
+    excuses: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """What atoll may say in any case, as in `Script`."""
     layer: str = ""
     optimizer: str = ""
     setup: str = ""
@@ -24,8 +30,8 @@ class Idiom:
     epochs: str = ""
     before_epoch: str = ""
     arguments: str = ""
-    counts_batches: str = ""
-    """The loop has `i` from `enumerate`. With "lost" the result depends on it."""
+    counts_batches: bool = False
+    """The loop has `i` from `enumerate`."""
     micro_batch: str = ""
     before_step: str = ""
     loss: str = ""
@@ -43,6 +49,7 @@ class Idiom:
 
 IDIOMS: list[Idiom] = []
 _RATE = {"lr": "inner.param_groups[0]['lr']"}
+_WRITES = "may have saved"
 _GROUPS = "for group in inner.param_groups:\n    group['lr']"
 
 
@@ -116,9 +123,9 @@ _rate_by_epoch(
     setup="rate, lowest = 0.01, math.inf",
     after_epoch=f"""
 if held_out < lowest:
-    lowest = held_out  # state
+    lowest = held_out
 else:
-    rate /= 2  # state
+    rate /= 2
 {_GROUPS} = rate""",
     variables=("rate", "lowest"),
 )
@@ -127,7 +134,7 @@ _add(
     claims="rate",
     setup="iteration = 0",
     before_step=f"{_GROUPS} = 0.01 / (1 + 0.01 * iteration)",
-    tail="iteration += 1  # state",
+    tail="iteration += 1",
     variables=("iteration",),
     by_step={"iteration": "iteration"},
 )
@@ -141,7 +148,8 @@ _add(
     "a rate from the batch's index",
     "by epoch, rounds",
     "rate, index",
-    counts_batches="lost",
+    counts_batches=True,
+    excuses={"the index of a batch": (TRAINING, "lr")},
     before_step=f"{_GROUPS} = 0.01 / (1 + epoch + i / 6)",
 )
 _add(
@@ -160,9 +168,9 @@ _add(
     "stop",
     setup="best, waited = math.inf, 0",
     after_epoch="""
-best, waited = (held_out, 0) if held_out < best else (best, waited + 1)  # state
+best, waited = (held_out, 0) if held_out < best else (best, waited + 1)
 if waited == 2:
-    break  # range""",
+    break""",
     variables=("best", "waited"),
     by_epoch={"waited": "waited"},
     at_end={"best": "best"},
@@ -180,7 +188,7 @@ class Stopper:
         self.best, self.waited = (value, 0) if is_better else (self.best, self.waited + 1)
         return self.waited >= self.patience
 stopper = Stopper(3)""",
-    after_epoch="if stopper(held_out):  # state\n    break  # range",
+    after_epoch="if stopper(held_out):\n    break",
     variables=("stopper",),
     by_epoch={"waited": "stopper.waited"},
     at_end={"best": "stopper.best"},
@@ -189,7 +197,7 @@ _add(
     "a limit of steps",
     "by epoch",
     "stop",
-    after_epoch="if DONE >= 3:\n    break  # range",
+    after_epoch="if DONE >= 3:\n    break",
 )
 _add(
     "the best model in memory",
@@ -197,9 +205,10 @@ _add(
     setup="least, best_state = math.inf, None",
     after_epoch="""
 if held_out < least:
-    least = held_out  # state
-    best_state = copy.deepcopy(model.state_dict())  # state""",
+    least = held_out
+    best_state = copy.deepcopy(model.state_dict())""",
     variables=("least", "best_state"),
+    unseen=("best_state",),
     at_end={"least": "least"},
     exact={"best model": "float(best_state['0.weight'].sum())"},
 )
@@ -209,9 +218,10 @@ _add(
     setup="record = math.inf",
     after_epoch="""
 if held_out < record:
-    record = held_out  # state
-    torch.save({'model': model.state_dict(), 'epoch': epoch}, FOLDER / 'best.pt')  # file""",
+    record = held_out
+    torch.save({'model': model.state_dict(), 'epoch': epoch}, FOLDER / 'best.pt')""",
     variables=("record",),
+    excuses={_WRITES: ("best epoch",)},
     at_end={"best epoch": "torch.load(FOLDER / 'best.pt')['epoch']"},
 )
 
@@ -220,8 +230,9 @@ if held_out < record:
 _add(
     "AveragedModel by step",
     setup="ema = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.9))",
-    after_update="ema.update_parameters(model)  # state",
+    after_update="ema.update_parameters(model)",
     objects=("ema",),
+    unseen=("ema",),
     by_step={"averaged": "int(ema.n_averaged)"},
     exact={"ema": "float(ema.module[0].weight.sum())"},
 )
@@ -230,8 +241,9 @@ _add(
     setup="shadow = {name: p.detach().clone() for name, p in model.named_parameters()}",
     after_update="""
 for name, p in model.named_parameters():
-    shadow[name].lerp_(p.detach(), 0.1)  # state""",
+    shadow[name].lerp_(p.detach(), 0.1)""",
     variables=("shadow",),
+    unseen=("shadow",),
     exact={"shadow": "float(shadow['0.weight'].sum())"},
 )
 _add(
@@ -249,8 +261,9 @@ class Average:
     def load_state_dict(self, state):
         self.state = state
 average = Average()""",
-    after_epoch="average.update()  # state",
+    after_epoch="average.update()",
     objects=("average",),
+    unseen=("average",),
     by_epoch={"updates": "float(average.state['count'])"},
     exact={"average": "float(average.state['weight'].sum())"},
 )
@@ -262,11 +275,12 @@ cosine = lrs.CosineAnnealingLR(inner, EPOCHS)
 swa_rate = swa_utils.SWALR(inner, swa_lr=0.005, anneal_epochs=2)""",
     after_epoch="""
 if epoch >= 2:
-    swa.update_parameters(model)  # state
+    swa.update_parameters(model)
     swa_rate.step()
 else:
     cosine.step()""",
     objects=("swa", "cosine", "swa_rate"),
+    unseen=("swa",),
     at_end=_RATE | {"averaged": "int(swa.n_averaged)"},
     exact={"swa": "float(swa.module[0].weight.sum())"},
 )
@@ -278,7 +292,7 @@ _add(
     "rounds",
     "index, update",
     arguments=", accumulate=2",
-    counts_batches="yes",
+    counts_batches=True,
     micro_batch="""
 if (i + 1) % 2:
     nn.functional.mse_loss(model(x), y).backward()
@@ -323,7 +337,7 @@ _add(
     "by epoch",
     setup="beta = 0.0",
     loss="loss = loss + beta * model[0].weight.square().mean()",
-    after_epoch="beta = min(1.0, beta + 0.25)  # state",
+    after_epoch="beta = min(1.0, beta + 0.25)",
     variables=("beta",),
     by_epoch={"beta": "beta"},
 )
@@ -347,8 +361,9 @@ _add(
     before_epoch="""
 if epoch == 2:
     model[0].requires_grad_(True)
-    inner.add_param_group({'params': model[0].parameters(), 'lr': 0.003})  # epochs""",
+    inner.add_param_group({'params': model[0].parameters(), 'lr': 0.003})""",
     by_epoch={"groups": "len(inner.param_groups)"},
+    excuses={"`inner`": (TRAINING, "groups")},
 )
 _add(
     "a new optimizer in mid-run",
@@ -357,9 +372,10 @@ _add(
     after_method="optimizer = inner",
     before_epoch="""
 if epoch == 3:
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)  # epochs""",
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)""",
     update="loss.backward()\noptimizer.step()\noptimizer.zero_grad()",
     by_epoch={"optimizer": "type(optimizer).__name__"},
+    excuses={"`optimizer`": (TRAINING, "optimizer")},
 )
 _add(
     "moments that are reset",
@@ -376,7 +392,7 @@ _add(
     "by epoch",
     "layer",
     layer="nn.Dropout(0.0)",
-    before_epoch="if epoch == 2:\n    model[1].p = 0.3  # epochs",
+    before_epoch="if epoch == 2:\n    model[1].p = 0.3",
     by_epoch={"dropout": "model[1].p"},
 )
 _add(
@@ -389,6 +405,22 @@ _add(
 
 # --- random numbers -------------------------------------------------------------------------------
 
+_add(
+    "a critic with an optimizer of its own",
+    "rounds",
+    setup="""
+def make_critic():
+    critic = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))
+    opposing = torch.optim.Adam(critic.parameters(), 0.01)
+    def criticize():
+        opposing.zero_grad()
+        (value := critic(inputs).sin().mean()).backward()
+        opposing.step()
+        return value.item() + float(critic[1].running_mean.sum())
+    return criticize
+criticize = make_critic()""",
+    loss="loss = loss * (2 + criticize())",
+)
 _add("dropout", claims="layer", layer="nn.Dropout(0.2)")
 _add("noise from NumPy and Python", before_step="x = x + 0.1 * np.random.rand() * random.random()")
 _add(
@@ -419,12 +451,14 @@ _add(
     "the last model in a file",
     "by epoch",
     after_epoch=f"torch.save({_SAVED}, FOLDER / 'last.pt')",
+    excuses={_WRITES: ("last epoch",)},
     at_end={"last epoch": "lambda: torch.load(FOLDER / 'last.pt')['epoch']"},
 )
 _add(
     "a file for each epoch",
     "by epoch",
-    after_epoch="torch.save(job.controller.progress.samples, FOLDER / f'{epoch}.pt')  # file",
+    after_epoch="torch.save(job.controller.progress.samples, FOLDER / f'{epoch}.pt')",
+    excuses={_WRITES: ("first file", "files")},
     at_end={"first file": "torch.load(FOLDER / '0.pt') > 0"},
     exact={"files": "[torch.load(path) for path in sorted(FOLDER.glob('?.pt'))]"},
 )
@@ -436,12 +470,48 @@ if (FOLDER / 'own.pt').exists():
     inner.load_state_dict(saved['inner'])
     first = saved['epoch'] + 1"""
 _OWN = {"setup": _RESUMING, "after_epoch": f"torch.save({_SAVED}, FOLDER / 'own.pt')"}
-_add("its own resume", "range", "resume, optimizer", epochs="range(first, EPOCHS)", **_OWN)
-_add("its own resume, from the job's epoch", "epochs", "resume, optimizer", **_OWN)
+_add(
+    "its own resume",
+    "range",
+    "resume, optimizer",
+    epochs="range(first, EPOCHS)",
+    excuses={_WRITES: (), "`epoch`": (), "session.epochs(n)": ()},
+    **_OWN,
+)
+_add(
+    "its own resume, from the job's epoch",
+    "epochs",
+    "resume, optimizer",
+    excuses={_WRITES: ()},
+    **_OWN,
+)
 
 # --- evaluation and logging -----------------------------------------------------------------------
 
 _add("evaluation", "by epoch", after_epoch="logged = f'{epoch}: {held_out:.3f}'")
+_add(
+    "an epoch's predictions",
+    "by epoch, epochs",
+    before_epoch="outputs = []",
+    tail="outputs.append(loss.detach().expand(2))",
+    after_epoch="score = float(torch.cat(outputs).mean())",
+    variables=("outputs",),
+    unseen=("outputs",),
+    exact={"score": "score"},
+)
+_add(
+    "a meter for each name",
+    "by epoch",
+    setup="""
+class Meter:
+    def __init__(self):
+        self.window, self.total = __import__('collections').deque(maxlen=3), np.float32(0)""",
+    before_epoch="meters = __import__('collections').defaultdict(Meter)",
+    tail="""
+meters['loss'].window.append(loss.item())
+meters['loss'].total += np.float32(loss.item())""",
+    exact={"meter": "(repr(meters['loss'].total), [*meters['loss'].window])"},
+)
 _add(
     "evaluation with the shared weights",
     "by epoch, rounds",
@@ -467,14 +537,14 @@ _add(
     "a history of the validation loss",
     "by epoch",
     setup="history = []",
-    after_epoch="history.append(held_out)  # state",
+    after_epoch="history.append(held_out)",
     variables=("history",),
     at_end={"history": "tuple(history)"},
 )
 _add(
     "a count of steps",
     setup="global_step = 0",
-    after_update="global_step += 1  # state",
+    after_update="global_step += 1",
     variables=("global_step",),
     by_step={"global_step": "global_step"},
     exact={"global_step": "global_step"},
@@ -483,7 +553,7 @@ _add(
     "a line every few batches",
     "",
     "index",
-    counts_batches="yes",
+    counts_batches=True,
     setup="lines, since = __import__('logging').getLogger('quiet'), time.time()",
     tail="""
 if i % 5 == 0:

@@ -1,7 +1,6 @@
 """Composes a script with a plain loop from the idioms of `plain_idioms`.
 
-An idiom adds lines at some places of the script. A line that ends with `# state` changes what atoll
-restores only if the script names it; where it does not, the line is marked `# lost`.
+An idiom adds lines at some places of the script.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import re
 import textwrap
 
 from plain_idioms import IDIOMS, Idiom
-from restart_jobs import Script
+from restart_jobs import TRAINING, Script
 
 _METHODS = {
     "atoll.DiLoCo(session, model, inner, sync_every=2{keep})": 3,
@@ -94,15 +93,8 @@ def written(
     is_replica = "ddp" in method
 
     def lines(place: str, default: str = "") -> str:
-        parts = []
-        for idiom in idioms:
-            text = textwrap.dedent(getattr(idiom, place)).strip("\n")
-            mark = "" if idiom.name in named else "  # lost"
-            text = re.sub(
-                r"  # (?:state|(\w+))$", lambda m, mark=mark: _mark(m, mark, loop), text, flags=re.M
-            )
-            parts += [text + "\n"] * bool(text)
-        return "".join(parts) or default
+        texts = (textwrap.dedent(getattr(idiom, place)).strip("\n") for idiom in idioms)
+        return "".join(text + "\n" for text in texts if text) or default
 
     def values(kind: str, **common: str) -> str:
         pairs = common | {k: v for one in idioms for k, v in getattr(one, kind).items()}
@@ -122,6 +114,11 @@ def written(
     now = {"chunks": "job.controller.position.steps // 4", "steps": "0"}.get(loop, "job.data_epoch")
     by_epoch = values("by_epoch", **({"epoch": "epoch"} if epochs else {}))
 
+    is_edited = any(one.name == "weights that shrink after each epoch" for one in idioms)
+    is_blocking = "DiLoCo" in method and "overlap" not in method
+    weights = ", weights=sum(float(p.detach().double().sum()) for p in model.parameters())"
+    weights *= (is_blocking or is_replica) and not is_edited
+
     update = lines(
         "update", "loss.backward()\n" + "inner.step()\ninner.zero_grad()\n" * (not is_replica)
     )
@@ -134,7 +131,7 @@ def written(
     body = (
         lines("micro_batch")
         + lines("before_step")
-        + f"log.step(job, {now}, by_epoch={by_epoch}, by_step={values('by_step')})\n"
+        + f"log.step(job, {now}, by_epoch={by_epoch}, by_step={values('by_step')}{weights})\n"
         + f"loss = nn.functional.mse_loss({'ddp' if is_replica else 'model'}(x), y)\n"
         + lines("loss")
         + update
@@ -144,8 +141,7 @@ def written(
     head = (
         "i, (x, y) in enumerate({})" if any(one.counts_batches for one in idioms) else "x, y in {}"
     )
-    mark = "  # lost" * any(one.counts_batches == "lost" for one in idioms)
-    inner = f"for {head.format(batches.format(more=more))}:{mark}\n" + _indented(body)
+    inner = f"for {head.format(batches.format(more=more))}:\n" + _indented(body)
     functions = ""
     if frame == "function":
         shared = re.findall(r"^\s*(\w+)(?:, (\w+))? [-+*]?= |^for (i),", inner, flags=re.M)
@@ -157,8 +153,7 @@ def written(
         if "held_out" in between:
             between = _EVALUATION.format(done=done) + between
         between = "if session.leaving:\n    break\n" * is_guarded + between
-        mark = "  # lost" * any(one.epochs for one in idioms)
-        inner = f"for epoch in {epochs}:{mark}\n" + _indented(
+        inner = f"for epoch in {epochs}:\n" + _indented(
             lines("before_epoch") + inner + "log.pause()\n" + between + "log.pause()\n"
         )
     bits = "[float(t.double().sum()) for t in model.state_dict().values()]"
@@ -180,14 +175,27 @@ def written(
             + lines("after_loop")
             + "session.leaving or " * is_guarded
             + f"log.end(by_epoch={values('at_end', done=done)}, "
-            + f"exact={values('exact', model=bits)})\n"
+            + f"exact={values('exact', model=bits)}{weights})\n"
         )
     )
     text = "def main():\n" + _indented(text) + "main()\n" if frame == "main" else text
     return Script(
         text=_HEAD + text,
         idioms=(loop, *(f"{one.name}{' (named)' * (one in kept)}" for one in idioms)),
+        excuses=_excuses(idioms, kept, loop),
     )
+
+
+def _excuses(idioms: list[Idiom], kept: list[Idiom], loop: str) -> dict[str, tuple[str, ...]]:
+    excuses = {"with other bits": (TRAINING,), "no other island has supplied": ()}
+    for idiom in idioms:
+        own = (*idiom.by_epoch, *idiom.by_step, *idiom.at_end, *idiom.exact)
+        excuses |= {f"`{name}`": own for name in idiom.unseen if idiom not in kept}
+        for words, names in idiom.excuses.items():
+            excuses[words] = (*excuses.get(words, ()), *names)
+        if loop != "epochs" and "break" in idiom.after_epoch:  # No restart can undo that.
+            excuses["The epochs that the job has finished give no batches"] = ()
+    return excuses
 
 
 _EVALUATION = """\
@@ -196,16 +204,6 @@ with torch.no_grad():
     held_out = log.metric({done}, float(model(inputs).square().mean()))
 model.train()
 """
-
-
-def _mark(match: re.Match, unless_named: str, loop: str) -> str:
-    """`# range` and `# epochs` mark a line whose effect is lost in that kind of loop. A
-    `# file` is written again for a finished epoch in `range`, and in any loop after an outage."""
-    if match[1] is None:
-        return unless_named
-    if match[1] == "file" and loop == "epochs":
-        return "  # lost in an outage"
-    return "  # lost" * ((match[1] == "epochs") == (loop == "epochs"))
 
 
 def _indented(text: str) -> str:

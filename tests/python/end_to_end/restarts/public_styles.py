@@ -1,7 +1,6 @@
 """Whole scripts, written as public training code is, and not from the generator's idioms.
 
-`KEEP(...)` stands for `session.keep`, and `EPOCHS` for `range` or `session.epochs`. A line that
-ends with `# state` changes a variable that the script must keep.
+`KEEP(...)` stands for `session.keep`, and `EPOCHS` for `range` or `session.epochs`.
 """
 
 import re
@@ -43,16 +42,16 @@ class Trainer:
         total = 0.0
         for x, y in self.session.batches(data, batch_size=4):
             log.step(self.outer, epoch, by_epoch={"lr": self.optimizer.param_groups[0]["lr"]})
-            total += self.train_step(x, y)  # state
+            total += self.train_step(x, y)
         return total / 6
     def fit(self):
         for epoch in EPOCHS(5):
             self.epoch_began = time.time()
-            self.train_loss = self.run_epoch(epoch)  # state
+            self.train_loss = self.run_epoch(epoch)
             log.pause()
             held_out = log.metric(self.outer.progress.samples / 24, self.train_loss)
             self.schedule.step(held_out)
-            self.best = min(self.best, held_out)  # state
+            self.best = min(self.best, held_out)
 with join() as session:
     trainer = Trainer(session)
     trainer.fit()
@@ -95,7 +94,7 @@ def main(args):
         mean = train(session.batches(data, batch_size=4), model, optimizer, outer, epoch)
         log.pause()
         scheduler.step()
-        best_loss = min(log.metric(outer.progress.samples / 24, mean), best_loss)  # state
+        best_loss = min(log.metric(outer.progress.samples / 24, mean), best_loss)
     log.end(by_epoch={"best": best_loss}, exact={"model": bits(model), "mean": mean})
     session.close()
 main(argparse.Namespace(lr=0.005, epochs=5))
@@ -120,10 +119,10 @@ while (batch := next(batches, None)) is not None:
     optimizer.step()
     optimizer.zero_grad(set_to_none=True)
     outer.step(loss)
-    recent.append(loss.item())  # state
+    recent.append(loss.item())
     dt, t0 = time.time() - t0, time.time()
     print(dt)
-    state["step"] += 1  # state
+    state["step"] += 1
 log.end(exact={"model": bits(model), "steps": state["step"], "loss": loss.item()})
 session.close()
 """
@@ -160,7 +159,7 @@ with join() as session:
             optimizer.zero_grad()
             outer.step()
             schedule.step()
-            progress.tokens += len(x)  # state
+            progress.tokens += len(x)
         log.pause()
     log.end(exact={"model": bits(model), "tokens": progress.tokens})
 """
@@ -187,10 +186,10 @@ def main():
             sched.step()
             opt.zero_grad()
             outer.step(loss)
-            step += 1  # state
+            step += 1
             bar.update(1)
             if step % 4 == 0:
-                best = min(best, loss.item())  # state
+                best = min(best, loss.item())
             if step >= args.max_steps:
                 break
     outer.finish()
@@ -227,9 +226,9 @@ class Trainer:
                 self.opt.step()
                 self.opt.zero_grad()
                 self.outer.step(loss)
-                self.step += 1  # state
+                self.step += 1
                 if self.step % 2 == 0:
-                    self.step_ema()  # state
+                    self.step_ema()
                 pbar.update(1)
         self.outer.finish()
 trainer = Trainer(make_model())
@@ -260,7 +259,7 @@ while iter_num < max_iters:
     for param_group in optimizer.param_groups:
         param_group["lr"] = lr
     if iter_num % 5 == 0:
-        best_val_loss = min(best_val_loss, estimate_loss())  # state
+        best_val_loss = min(best_val_loss, estimate_loss())
     micro = list(itertools.islice(batches, 2))
     if not micro:
         break
@@ -275,7 +274,7 @@ while iter_num < max_iters:
     dt, t0 = t1 - t0, t1
     running_mfu = 1 / dt if running_mfu == -1.0 else 0.9 * running_mfu + 0.1 / dt
     print(f"iter {iter_num}: time {dt * 1000:.2f}ms, mfu {running_mfu * 100:.2f}%")
-    iter_num += 1  # state
+    iter_num += 1
 outer.finish()
 log.end(exact={"model": bits(model), "best": best_val_loss, "steps": iter_num})
 session.close()
@@ -306,7 +305,7 @@ def main():
             optimizer.zero_grad()
             outer.step(loss)
             progress_bar.update(1)
-            completed_steps += 1  # state
+            completed_steps += 1
             if completed_steps >= args.max_train_steps:
                 break
         log.pause()
@@ -316,7 +315,7 @@ def main():
             with torch.no_grad():
                 losses.append((model(batch[0]) - batch[1]).square())
         eval_loss = torch.cat(losses).mean().item()
-        results[epoch] = {"eval": eval_loss, "train": float(total_loss) / 6}  # state
+        results[epoch] = {"eval": eval_loss, "train": float(total_loss) / 6}
     outer.finish()
     log.end(exact={"model": bits(model), "results": results})
     session.close()
@@ -348,10 +347,10 @@ def train_model(model, criterion, optimizer, scheduler, num_epochs=5):
             if phase == "train":
                 scheduler.step()
             epoch_loss = running_loss / len(data)
-            history[phase].append(epoch_loss)  # state
+            history[phase].append(epoch_loss)
             if phase == "val" and epoch_loss < best_loss:
-                best_loss = epoch_loss  # state
-                best_model_wts = copy.deepcopy(model.state_dict())  # state
+                best_loss = epoch_loss
+                best_model_wts = copy.deepcopy(model.state_dict())
     print(f"Training complete in {time.time() - since:.0f}s")
     return best_model_wts, history
 model_ft = make_model()
@@ -385,25 +384,25 @@ def main(cfg):
         loss.backward()
         optimizer.step()
         outer.step(loss)
-        seen += len(x)  # state
+        seen += len(x)
         return loss.item()
     def train_epoch(epoch):
         losses = []
         for batch in (bar := tqdm(session.batches(data, batch_size=4), disable=True)):
             log.step(outer, epoch, by_epoch={"lr": optimizer.param_groups[0]["lr"]})
-            losses.append(train_step(batch))  # state
+            losses.append(train_step(batch))
             bar.set_postfix(loss=losses[-1])
         return sum(losses) / max(1, len(losses))
     def on_epoch_end(loss):
         if loss < state["best"]:
-            state.update(best=loss, bad_epochs=0)  # state
+            state.update(best=loss, bad_epochs=0)
         else:
-            state["bad_epochs"] += 1  # state
+            state["bad_epochs"] += 1
             optimizer.param_groups[0]["lr"] /= 1 + state["bad_epochs"]
     for epoch in tqdm(EPOCHS(cfg["epochs"]), disable=True):
-        mean = train_epoch(epoch)  # state
+        mean = train_epoch(epoch)
         log.pause()
-        on_epoch_end(log.metric(outer.progress.samples / 24, mean))  # state
+        on_epoch_end(log.metric(outer.progress.samples / 24, mean))
     log.end(by_epoch=state, exact={"model": bits(model), "seen": seen})
     session.close()
 main({"lr": 0.01, "epochs": 5})
@@ -442,13 +441,13 @@ class Runner:
         for self.inner_iter, batch in enumerate(self.session.batches(data, batch_size=4)):
             log.step(self.outer, self.epoch, by_epoch={"best": self.hooks[1].value})
             self.run_iter(*batch)
-            self.call_hook("after_iter")  # state
+            self.call_hook("after_iter")
         log.pause()
-        self.call_hook("after_epoch")  # state
-        self.epoch += 1  # state
+        self.call_hook("after_epoch")
+        self.epoch += 1
     def run(self, max_epochs):
         while self.epoch < max_epochs and not self.session.leaving:
-            self.run_epoch()  # state
+            self.run_epoch()
 with join() as session:
     runner = Runner(session)
     runner.run(5)
@@ -465,7 +464,7 @@ def fit(model, optimizer, first, end):
             optimizer.step()
             model.zero_grad()
             outer.step()
-            state.tokens += len(x)  # state
+            state.tokens += len(x)
         log.pause()
         scheduler.step()
 model = nn.Sequential(nn.Linear(4, 400), nn.Linear(400, 400), nn.Linear(400, 1))
@@ -505,7 +504,7 @@ with join() as session:
     for epoch in EPOCHS(5):
         for i, batch in enumerate(session.batches(data, batch_size=4)):
             log.step(outer, epoch, by_epoch={"lr": model.optimizers[1].param_groups[0]["lr"]})
-            total_iters += 4  # state
+            total_iters += 4
             model.optimize_parameters(*batch)
             outer.step(model.loss)
         log.pause()
@@ -530,12 +529,18 @@ STYLES = {
 }
 
 
+UNSEEN = {
+    "a cycle": {"`self.ema_model`": ("ema",), "`trainer.ema_model`": ("ema",)},
+    "no trainer": {"`results`": ("results",)},
+    "train and val": {"`best_model_wts`": ("best",), "`history`": ("history",)},
+}
+"""What only `session.keep` restores. The other styles carry along nothing but numbers."""
+
+
 def in_style(style: str, *, is_kept: bool, loop: str) -> Script:
-    text = STYLES[style].replace("  # state", "" if is_kept else "  # lost")
-    text = text.replace("KEEP", "session.keep" if is_kept else "print")
+    text = STYLES[style].replace("KEEP", "session.keep" if is_kept else "print")
     text = re.sub(
         r"EPOCHS\((\w+), (\w+)\)", r"EPOCHS(\2, \1)" if loop == "range" else r"EPOCHS(\1)", text
     )
-    return Script(
-        text=HEAD + text.replace("EPOCHS", "range" if loop == "range" else "session.epochs")
-    )
+    text = text.replace("EPOCHS", "range" if loop == "range" else "session.epochs")
+    return Script(text=HEAD + text, excuses={} if is_kept else UNSEEN.get(style, {}))

@@ -1,6 +1,6 @@
 """Runs a script's text on islands in memory, through a history of faults, and records what it does.
 
-A script is ordinary training code. Its globals have these names besides:
+A script is ordinary training code. Its builtins have these names besides:
 
     join()                   `atoll.join` for this island
     FOLDER                   a `Path` that all islands share, and that outlives them
@@ -8,6 +8,7 @@ A script is ordinary training code. Its globals have these names besides:
                              call it before each step. It takes the step's time, and faults strike
                              in it. `epoch` is the job's. The values depend on nothing but the job's
                              epoch, or its step
+                             `weights` are the same on all islands when a round begins
     log.pause()              faults strike here too; call it between epochs and after the loop
     log.metric(epochs, loss) a validation loss after so many of the job's epochs
     log.end(by_epoch={...}, exact={...})
@@ -18,8 +19,8 @@ A script is ordinary training code. Its globals have these names besides:
 
 from __future__ import annotations
 
+import builtins
 import json
-import linecache
 import logging
 import os
 import random
@@ -40,7 +41,6 @@ import torch
 import atoll
 from atoll import errors
 from atoll.control.membership import events
-from atoll.control.membership.messages import Departure
 from atoll.session import opening
 from atoll.session.graceful_shutdown import SIGNALLED
 from atoll.storage.checkpoint import manifest
@@ -65,25 +65,21 @@ _COORDINATOR = {
 }
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
 _MOST_STARTS = 8
-_USER_S = 100.0
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+TRAINING = "the training"
+"""Stands for the weights, and for every value that follows from them."""
 _LINE = re.compile(rf"{re.escape(FILE)}:(\d+)")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Script:
-    """A line that ends with `# lost` has state that atoll cannot restore. Only such a line may be
-    named in a warning or an error, and one must be if the result differs."""
+    """`excuses` has the words by which a warning or an error may name what atoll cannot restore,
+    such as a variable. Each lists the values that may differ if it is said, or has `TRAINING`. No
+    other message may name a line of the script."""
 
     text: str
     idioms: tuple[str, ...] = ()
-
-    def lost_lines(self, kinds=()) -> set[int]:
-        """Returns those lines for a history with these kinds of faults."""
-        marks = ("# lost", "# lost in an outage")[: 1 + ("outage" in kinds)]
-        runs_on = {"sigterm", "stop"} & {*kinds} and "session.leaving" not in self.text
-        lines = enumerate(self.text.splitlines(), 1)
-        return {n for n, one in lines if one.endswith(marks) or (runs_on and "torch.save(" in one)}
+    excuses: dict[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +88,7 @@ class Fault:
 
     A `kill` or a `sigterm` hits one island, a `crash` kills all, and a `stop` is `atoll stop`. All
     are started again. An `outage` cuts one off until it is expelled, and a `join` adds one.
+    After a `leave` an island stays away until a `stop`.
     """
 
     kind: str
@@ -121,6 +118,7 @@ class Step:
     by_step: dict
     begins_round: bool
     enters: bool
+    weights: float | None = None
 
 
 @dataclass(kw_only=True)
@@ -135,6 +133,8 @@ class Life:
     error: str = ""
     """The error that has ended it, unless a launcher would restart it."""
     session: atoll.Session | None = None
+    repeated: int = 0
+    """The batches that it has got again, because the job had none of an epoch left for it."""
     comebacks: int = 0
     """As of its last step."""
 
@@ -147,9 +147,9 @@ class Life:
             (n for n, one in enumerate(self.steps) if one.enters), default=0
         )
 
-    def named_lines(self) -> set[int]:
-        texts = [text for _, text in self.said] + [self.error]
-        return {int(number) for text in texts for number in _LINE.findall(text)}
+    def told(self) -> list[tuple[int, str]]:
+        """Returns the warnings about the script."""
+        return [one for one in self.said if _LINE.search(one[1]) or "`" in one[1]]
 
 
 class Log:
@@ -158,7 +158,10 @@ class Log:
     def __init__(self, job: Job, life: Life) -> None:
         self._job, self._life, self._seen = job, life, (None, None)
 
-    def step(self, outer, epoch: int, *, by_epoch=None, by_step=None) -> None:
+    def step(self, outer, epoch: int, *, by_epoch=None, by_step=None, weights=None) -> None:
+        if self._life.session.script.is_repeating:
+            self._life.repeated += 1
+            return self._job.probe(self._life.island, None)
         seen = before = self._seen
         self._seen = seen = outer.running, self._life.session.comeback.count
         step = Step(
@@ -169,6 +172,7 @@ class Log:
             by_step=by_step or {},
             begins_round=seen != before,
             enters=seen[1] != before[1],
+            weights=weights,
         )
         self._life.steps.append(step)
         self._life.comebacks = seen[1]
@@ -182,10 +186,11 @@ class Log:
         curve = float(np.interp(epochs, range(len(_CURVE)), _CURVE))
         return curve + 1e-3 * loss * self._job.history.is_exact
 
-    def end(self, *, by_epoch=None, exact=None) -> None:
+    def end(self, *, by_epoch=None, exact=None, weights=None) -> None:
         self._job.say(self._life.island, "ends with", by_epoch, exact)
         if not self._life.session.leaving:
             self._life.result = {"by_epoch": by_epoch or {}, "exact": exact or {}}
+            self._life.result["weights"] = weights
 
 
 class Job(logging.Handler):
@@ -199,6 +204,7 @@ class Job(logging.Handler):
         """The epoch at each call of island a, or None for a pause."""
         self.struck: list[Fault] = []
         self._calls, self._starts, self._running = Counter(), Counter(), {}
+        self._away: list[str] = []
         self._stopped: list[str] | None = None
 
     def run(self) -> Job:
@@ -206,7 +212,6 @@ class Job(logging.Handler):
         self.host = Host(
             seed=history.seed, limit_s=200.0, min_islands=history.islands, **_COORDINATOR
         )
-        linecache.cache[FILE] = 0, None, self.script.text.splitlines(keepends=True), FILE
         with tempfile.TemporaryDirectory(dir=_IN_MEMORY) as folder, self.host:
             self._folder, patch = Path(folder), self.host.scheduler.patch
             patch.setattr(logger, "handlers", [self])
@@ -221,6 +226,8 @@ class Job(logging.Handler):
                     time.sleep(5 * STEP_S)
                     if self._stopped and not self._running:
                         self._resume()
+            time.sleep(STEP_S)
+            self.is_complete = self.host.machine.status(self.host.scheduler.now_s).complete
             for values in (life.result["by_epoch"] for life in self.lives if life.result):
                 values |= {name: read() for name, read in values.items() if callable(read)}
         for life in self.lives:
@@ -278,6 +285,10 @@ class Job(logging.Handler):
         if (session := self._running[island][1].session) is not None:
             session.drain(SIGNALLED)
 
+    def _leave(self, island: str) -> None:
+        self._away.append(island)
+        self._sigterm(island)
+
     def _outage(self, island: str) -> None:
         self.host.cut_off(island, 0.6)
         self.host.expel(island)
@@ -289,15 +300,8 @@ class Job(logging.Handler):
         self._stopped = [*self._running]
         self.host.post(events.StopRequested(message="the test says so"))
 
-    def _stop_if_missed(self, island: str) -> None:
-        """The island has finished during its outage, and the job says that it waits for it."""
-        status = self.host.machine.status(self.host.scheduler.now_s)
-        if not status.members and status.departed[island].reason is Departure.SILENT:
-            self.struck.append(Fault(kind="stop", at=-1))
-            self.host.post(events.StopRequested(message="the user has the model"))
-
     def _resume(self) -> None:
-        islands, self._stopped = self._stopped, None
+        islands, self._stopped, self._away = self._stopped + self._away, None, []
         self.host.new_coordinator(min_islands=len(islands))
         for island in islands:
             self._start(island)
@@ -315,12 +319,14 @@ class Job(logging.Handler):
 
     def _live(self, life: Life, after_s: float) -> None:
         time.sleep(after_s)
-        names = {"join": partial(self._join_as, life), "log": Log(self, life)}
+        names = {
+            "join": partial(self._join_as, life),
+            "log": Log(self, life),
+            "FOLDER": self._folder,
+        }
         try:
-            exec(
-                _compiled(self.script.text),
-                names | {"__name__": "__main__", "FOLDER": self._folder},
-            )
+            scope = {"__name__": "__main__", "__builtins__": vars(builtins) | names}
+            exec(_compiled(self.script.text), scope)
         except _RESTARTS_AFTER as error:
             self.say(life.island, "ends with", repr(error))
             life.result = None
@@ -331,11 +337,9 @@ class Job(logging.Handler):
             if life.said and life.said[-1][1].startswith("the script has ended in its epoch"):
                 life.error += f", after: {life.said.pop()[1]}"  # It is raised if nothing else is.
             self.say(life.island, life.error)
-        if life.result:
-            self.host.scheduler.after(_USER_S, partial(self._stop_if_missed, life.island))
         self._end(life.island)
         is_over = any(one.result or one.error for one in self.lives)
-        if not is_over and self._stopped is None:
+        if not (is_over or life.island in self._away) and self._stopped is None:
             self._start(life.island, STEP_S)
 
     def _join_as(self, life: Life) -> atoll.Session:

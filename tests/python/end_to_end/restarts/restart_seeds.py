@@ -13,6 +13,7 @@ import gc
 import logging
 import math
 import random
+import re
 import sys
 import time
 from collections import Counter
@@ -25,7 +26,7 @@ if __name__ == "__main__":
 
 import plain_loops
 import trainer_idioms
-from restart_jobs import STEP_S, Fault, History, Job, Life, Script
+from restart_jobs import STEP_S, TRAINING, Fault, History, Job, Script
 
 FAMILIES = {plain_loops.compose: 9, trainer_idioms.compose: 0.4}
 """Their weights."""
@@ -51,7 +52,7 @@ def undisturbed(number: int) -> Job:
 def reference(script: Script, history: History) -> Job:
     job = Job(script, replace(history, faults=())).run()
     for life in job.lives:
-        if life.result is None or life.named_lines():
+        if life.result is None or life.told():
             raise Differs("fails without a fault", life.error or life.said, script.idioms)
     return job
 
@@ -80,67 +81,83 @@ def drawn(seed: int, plain: Job) -> History:
 
 def judge(job: Job, plain: Job) -> str:
     """Returns "same", "warned" or "refused". Raises Differs."""
-    lost = job.script.lost_lines([one.kind for one in job.struck])
-    for life in job.lives:
-        warned = replace(life, error="").named_lines()
-        if warned - lost:
-            raise Differs("names a line that is right", life.said)
-        if life.error and not life.named_lines() & lost:
-            raise Differs("fails without naming the line", life.error)
-    if any(life.error for life in job.lives):
+    excuses, excused = job.script.excuses, set()
+    told = [one for life in job.lives for one in life.told()]
+    errors = [life.error for life in job.lives if life.error]
+    for text in [text for _, text in told] + errors:
+        named = {f"`{name}`" for name in re.findall(r"`([\w.]+)`", text)}
+        said = {words for words in excuses if words in text}
+        if not said or named - said:
+            kind = "fails without an excuse" if text in errors else "names what is right"
+            raise Differs(kind, text)
+        excused |= {name for words in said for name in excuses[words]}
+    if errors:
         return "refused"
-    said = [one for life in job.lives for one in life.said]
-    told = [one[0] for one in said if Life(island="", said=[one]).named_lines()]
-    if min(told, default=0) > 1:
+    if min((steps for steps, _ in told), default=0) > 1:
         raise Differs("warns too late", told)
-    if told:
-        return "warned"
-    _compare_steps(job, plain)
-    _compare_results(job, plain)
-    return "same"
+    _compare_steps(job, plain, excused)
+    _compare_results(job, plain, excused)
+    return "warned" if told else "same"
 
 
-def _compare_steps(job: Job, plain: Job) -> None:
+def _compare_steps(job: Job, plain: Job, excused: set[str]) -> None:
     """An island that enters must show what the job has at its step, or what a member shows."""
     expected = [step for life in plain.lives for step in life.steps]
     by_epoch = {step.epoch: step.by_epoch for step in expected}
-    members = [step for life in job.lives for step in life.steps if not step.enters]
-    for life in job.lives:
-        for step in life.steps:
-            _compare(f"epoch {step.epoch}", step.by_epoch, by_epoch.get(step.epoch))
-            if step.enters:
-                known = [one for one in members if one.round == step.round and one.begins_round]
-                known += [one for one in expected if one.job_steps == step.job_steps]
-                if known and not any(_are_close(step.by_step, one.by_step) for one in known):
-                    _compare(f"step {step.job_steps}", step.by_step, known[0].by_step)
+    steps = [step for life in job.lives for step in life.steps]
+    for step in steps:
+        _compare(f"epoch {step.epoch}", step.by_epoch, by_epoch.get(step.epoch), excused)
+        if not step.enters:
+            continue
+        beside = [x for x in steps if x.round == step.round and x.begins_round and x is not step]
+        known = [one for one in beside if not one.enters]
+        known += [one for one in expected if one.job_steps == step.job_steps]
+        if known and all(_differing(step.by_step, one.by_step, excused) for one in known):
+            _compare(f"step {step.job_steps}", step.by_step, known[0].by_step, excused)
+        is_alike = any(one.weights == step.weights for one in beside)
+        if beside and job.history.islands > 1 and not is_alike:
+            raise Differs("enters with other weights", step, beside)
 
 
-def _compare_results(job: Job, plain: Job) -> None:
+def _compare_results(job: Job, plain: Job, excused: set[str]) -> None:
     results, expected = [life.result for life in job.lives if life.result], plain.lives[0].result
     if not results:
         raise Differs("never ends")
+    if len({result["weights"] for result in results}) > 1:
+        raise Differs("islands end with other weights", results)
     for result in results:
-        _compare("the end", result["by_epoch"], expected["by_epoch"])
-        if job.history.is_exact and result["exact"] != expected["exact"]:
+        _compare("the end", result["by_epoch"], expected["by_epoch"], excused)
+        if job.history.is_exact and TRAINING not in excused:
+            own = result["exact"]
             names = [
-                name for name, one in expected["exact"].items() if result["exact"][name] != one
+                n for n, one in expected["exact"].items() if own[n] != one and n not in excused
             ]
-            raise Differs(f"other bits: {names[-1]}", result["exact"], expected["exact"])
+            if names:
+                raise Differs(f"other bits: {names[-1]}", own, expected["exact"])
 
 
-def _compare(where: str, found: dict, expected: dict | None) -> None:
+def _compare(where: str, found: dict, expected: dict | None, excused: set[str]) -> None:
     if expected is None:
         raise Differs("trains in another epoch", where)
-    for name, value in expected.items():
-        if not _are_close(found.get(name), value):
-            raise Differs(f"{name} differs at {where.split()[0]}", where, found, expected)
+    for name in _differing(found, expected, excused):
+        raise Differs(f"{name} differs at {where.split()[0]}", where, found, expected)
 
 
-def _are_close(one, other) -> bool:
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_are_close(one[k], other[k]) for k in one)
+def _differing(found: dict, expected: dict, excused: set[str]) -> list[str]:
+    """What follows from other weights is only near the undisturbed run's."""
+    tolerance = 1e-2 if TRAINING in excused else 1e-9
+    names = (name for name in expected if name not in excused)
+    return [name for name in names if not _are_close(found.get(name), expected[name], tolerance)]
+
+
+def _are_close(one, other, tolerance: float) -> bool:
     is_number = isinstance(one, float) and isinstance(other, float)
-    return math.isclose(one, other, rel_tol=1e-9) if is_number else one == other
+    return math.isclose(one, other, rel_tol=tolerance) if is_number else one == other
+
+
+def are_mostly_silent(outcomes: Counter) -> bool:
+    """Four runs in five must need no message."""
+    return outcomes["same"] >= 0.8 * outcomes.total()
 
 
 def run(seed: int, say=None) -> str:
@@ -182,7 +199,7 @@ def main(first: int, end: int | None = None) -> int:
     gc.unfreeze()
     each_s = (time.process_time() - began_s) / (end - first)
     print(f"{dict(outcomes)}; {each_s:.2f} s of processor time each")
-    return bool(outcomes["failed"])
+    return bool(outcomes["failed"]) or not are_mostly_silent(outcomes)
 
 
 if __name__ == "__main__":

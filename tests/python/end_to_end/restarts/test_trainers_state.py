@@ -121,11 +121,11 @@ def test_a_joiner_ends_with_the_best_checkpoint_of_another_islands_disk(library,
 
 @pytest.mark.full
 @pytest.mark.parametrize("library", SCRIPTS)
-def test_state_outside_of_a_callback_is_named_with_its_line(library):
+def test_state_outside_of_a_callback_is_named(library):
     plain = undisturbed(library, "a global counter")
     job = with_faults(plain, Fault(kind="kill", at=plain.probes.index(3)))
     assert judge(job, plain) == "warned"
-    assert "the script's variable evaluations (train.py:" in job.lives[1].said[0][1]
+    assert "without `evaluations`" in job.lives[1].said[0][1]
 
 
 @pytest.mark.full

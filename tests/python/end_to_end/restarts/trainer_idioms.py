@@ -18,7 +18,7 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path[:0] = [str(Path(__file__).parents[2])]
 
-from restart_jobs import Script
+from restart_jobs import TRAINING, Script
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +33,7 @@ class Idiom:
     """They are compared at each step of a run in epochs, and at its end."""
     at_end: dict[str, str] = field(default_factory=dict)
     exact: dict[str, str] = field(default_factory=dict)
+    excuses: dict[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 _METHODS = {
@@ -218,7 +219,7 @@ loader.rounds.join = join
 loader.keep(*names)
 def rounds():
     return loader.rounds
-for epoch in loader.epochs() if has_epochs else range(6 if BY_EPOCH else 1):{mark}
+for epoch in loader.epochs() if has_epochs else range(6 if BY_EPOCH else 1):
     for x, y in loader:
         shown = {{"epoch": epoch, {by_epoch}}}
         log.step(rounds().method, rounds().epoch * BY_EPOCH, by_epoch=shown if BY_EPOCH else {{}})
@@ -339,11 +340,12 @@ evaluations = 0
 class Counts({0}):
     def {1}:
         global evaluations
-        evaluations += 1  # lost
+        evaluations += 1
 callbacks.append(Counts())""",
         *_ON_METRIC,
         name="a global counter",
         by_epoch={"counter": "evaluations"},
+        excuses={"`evaluations`": ("counter",)},
     ),
 ]
 
@@ -470,13 +472,13 @@ best, waited = (metric, 0) if metric < best else (best, waited + 1){}
 _FOR_ACCELERATE = [
     Idiom(
         name="early stopping",
-        setup=_BEST.format("names += 'best', 'waited'", "\nif waited == 2:\n    break  # range"),
+        setup=_BEST.format("names += 'best', 'waited'", "\nif waited == 2:\n    break"),
         claims="best",
         by_epoch={"best": "best", "waited": "waited"},
     ),
     Idiom(
         name="a best metric that is not kept",
-        setup=_BEST.format("", "  # lost\nassert waited < 99"),
+        setup=_BEST.format("", "\nassert waited < 99"),
         claims="best",
         by_epoch={"best": "best", "waited": "waited"},
     ),
@@ -558,14 +560,17 @@ def written(
         places["setup"] += parts[0]
         for name, lines in zip(parts[1::2], parts[2::2], strict=True):
             places[name] += textwrap.indent(lines, "    " * (1 + (name == "step")))
-    mark = "" if "loader.epochs()" in names else "# lost"
-    places["evaluation"] = places["evaluation"].replace("# range", mark)
+    excuses = {"with other bits": (TRAINING,), "no other island has supplied": ()}
+    excuses |= {words: names for one in idioms for words, names in one.excuses.items()}
+    if "loader.epochs()" not in names:
+        excuses |= {"Completed epochs give no batch": (), "may have saved": ()}
     values |= {f"after_{name}": places[name] for name in ("step", "evaluation")}
     setup, given = places["setup"], method + ", " * bool(method)
     return Script(
         text=_HEAD.format(by_epoch=by_epoch)
-        + text.format(setup=setup, method=given, place=place, mark="  " + mark, **values),
+        + text.format(setup=setup, method=given, place=place, **values),
         idioms=(library, method, "by epoch" if by_epoch else "by step", *names),
+        excuses=excuses,
     )
 
 

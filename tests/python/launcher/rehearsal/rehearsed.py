@@ -50,7 +50,8 @@ if "same" in faults:
     batches = pairs.split(32)
 else:
     batches = session.batches(pairs, batch_size=32, steps=10**7 if "leak" in faults else 300)
-for x in batches:
+for index, x in enumerate(batches) if "index" in faults else ((0, x) for x in batches):
+    inner.param_groups[0]["lr"] *= 1 - 1e-4 * index
     loss = torch.nn.functional.cross_entropy(model(x) * scale, x.max(dim=1).values)
     loss.backward()
     inner.step()

@@ -59,10 +59,19 @@ def run(alone=falling, islands=falling, resumed=falling, *, gpu=None, growth=0, 
         "sums": {"w": [4, 77]},
     }
     add(evidence.resumed, "weights", 211, **weights)
-    for name, began_s in {**SCENES, "export": 220}.items():
+    for seen in evidence.compared:
+        for number in range(12):
+            state = {
+                "rates": {"group 0": 0.1},
+                "weights": {"w": 1.0},
+                "variables": {"main best": 7},
+            }
+            add(seen, "state", 230, training=1, step=number, **state)
+    for name, began_s in {**SCENES, "export": 220, "same": 230}.items():
         evidence.scenes[name] = Scene(began_s=began_s, ended_s=began_s + 9)
     evidence.scenes["islands"].ended_s = 150
     evidence.scenes["cut"].facts = {"restored_s": 170, "island": ISLANDS[1]}
+    evidence.scenes["same"].facts = {"kills": {"in mid-epoch": 4, "between epochs": 8}}
     evidence.scenes["stop"].facts = {"has_ended": False}
     evidence.scenes["export"].facts = weights | {"files": ["model.safetensors"], "bytes": 16}
     evidence.audit = Audit(rounds=9, has_states=True, has_compared=True, about_samples="9 used")
@@ -104,6 +113,32 @@ def with_event(kind, take="together", **fields):
     for island in ISLANDS:
         getattr(evidence, take).add({"kind": kind, "time": 120, "island": island, **fields})
     return evidence
+
+
+def changed(evidence, run, since, kind, **values):
+    for state in evidence.compared[run].of("state")[since:]:
+        state[kind] |= values
+    return evidence
+
+
+def test_the_first_weight_or_rate_that_a_kill_changes_is_named_with_the_variables():
+    evidence = changed(run(), 1, 9, "weights", w=1.5)
+    changed(evidence, 1, 8, "variables", **{"main best": 8})
+    text = "after a kill between epochs, the weight w differs at step 9, and so do these variables"
+    assert lines(evidence)["same"].text == f"{text}: `best`"
+    changed(evidence, 1, 4, "rates", **{"group 0": 0.2})
+    assert (
+        "mid-epoch, the learning rate of group 0 differs at step 4" in lines(evidence)["same"].text
+    )
+    assert not_ok(evidence) == {"same": "fail"}
+
+
+def test_what_differs_between_undisturbed_runs_is_noise():
+    evidence = changed(run(), 1, 4, "variables", **{"main best": 9})
+    assert not_ok(evidence) == {"same": "warn"}
+    changed(changed(evidence, 2, 6, "variables", **{"main best": 3}), 2, 2, "weights", w=1.001)
+    assert "within the noise" in lines(changed(evidence, 1, 2, "weights", w=1.005))["same"].text
+    assert not_ok(changed(evidence, 1, 9, "weights", w=math.nan)) == {"same": "fail"}
 
 
 def test_a_sound_run_passes_with_its_figures():

@@ -247,7 +247,7 @@ def test_an_optimizer_that_is_made_in_mid_run_gets_the_rules_once_and_is_not_hel
             outer.step()
             assert step < 4 or made[0]() is None
         assert outer.rounds.accounting.commands.rate.last_values()["applied_lr"] == 0.125
-    (warning,) = (one.message for one in caplog.records if one.name.endswith("loop_state"))
+    (warning,) = (one.message for one in caplog.records if one.name.endswith("restart_report"))
     assert warning.startswith("test_inner_step.py:")
     assert "steps a new SGD" in warning
 

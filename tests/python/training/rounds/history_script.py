@@ -122,7 +122,6 @@ def _is_past(outer, rounds: int) -> bool:
 
 
 def _compute(job, island: str, outer, model: Model, batch: int) -> float:
-    """In the loop itself, atoll would search the job for the script's variables."""
     job.checks.before_step(island)
     # After equal steps, one that follows an exchange could seem to undo it.
     factor = job.spoils.pop(island, 1 - (SAMPLES + batch) / 2 ** (18 + outer.running % 2))

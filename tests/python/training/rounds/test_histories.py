@@ -27,9 +27,11 @@ from atoll.model.undone import UndoCheck
 from atoll.session import Session
 from atoll.session.island_checkpoints import IslandCheckpoints
 from atoll.training.job.extra_state.following import FollowingSchedules
+from atoll.training.job.extra_state.found import FoundObjects
 from atoll.training.job.extra_state.kept import KeptObjects
 from atoll.training.job.extra_state.kept_sync import KeptSync
 from atoll.training.job.extra_state.loop_state import LoopState
+from atoll.training.job.loop_checks.restart_report import RestartReport
 from atoll.training.rounds.serving.joining.sweep import Sweep
 from atoll.transport.state.transfer import blame
 from in_memory.threads import current_task
@@ -177,7 +179,8 @@ def orders_restarts_by_time(patch):
 def keeps_dropped_steps_in_a_schedule(patch):
     patch.setattr(FollowingSchedules, "drop_work", lambda schedules: None)
     patch.setattr(LoopState, "holds", lambda *_: False)  # as in a loop with a loader of its own
-    patch.setattr(LoopState, "_is_seen_through", lambda *_: False)
+    patch.setattr(FoundObjects, "search", lambda *_, **__: None)
+    patch.setattr(RestartReport, "on_arrival", lambda *_, **__: None)
 
 
 def blames_for_a_reused_place(patch):

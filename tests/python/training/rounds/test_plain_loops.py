@@ -185,19 +185,19 @@ def test_a_resumed_script_sets_the_rate_of_a_kept_optimizer(tmp_path):
                 outer.step()
 
 
-@pytest.mark.parametrize("held_by", ["keep", "the loop", "a closure"])
+@pytest.mark.parametrize("held_by", ["keep", "the loop", "a closure", "the data"])
 def test_an_optimizer_that_no_checkpoint_would_have_is_named(held_by, caplog):
     with atoll.join(ALONE) as session:
         adamw, muon = two_optimizers(model := Model(), 0.02)
         with pytest.raises(MisuseError, match="keep="):
             atoll.Auto(session, model, [adamw, muon])
         outer = atoll.Auto(session, model, adamw, keep={"muon": muon} if held_by == "keep" else {})
-        hidden, muon = muon, muon if held_by == "the loop" else None
-        both = partial(descend, model, (adamw, hidden))
+        both = partial(descend, model, (adamw, muon)) if held_by == "a closure" else None
+        data, muon = [*range(999), muon], muon if held_by == "the loop" else None
         for _ in session.batches(range(99), batch_size=1, steps=3):
-            both() if muon is None else descend(model, (adamw, muon))
+            both() if both else descend(model, (adamw, data[-1]))
             outer.step()
-    assert caplog.text.count("Muon") == (held_by == "a closure")
+    assert caplog.text.count("Muon") == (held_by == "the data")
 
 
 @pytest.mark.sampled(1)

@@ -10,12 +10,10 @@ Thread: the user's.
 from __future__ import annotations
 
 import copy
-import inspect
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from types import CellType
 from typing import Any
 
 import torch
@@ -127,20 +125,7 @@ def settings_of_schedule(schedule: Any) -> str:
     """Describes how a schedule was made."""
     keys = (*_OF_SCHEDULES, "base_lrs")
     parts = ((type(one).__name__, *map(vars(one).get, keys)) for one in with_parts(schedule))
-    functions = [one for part in with_parts(schedule) for one in vars(part).get("lr_lambdas", ())]
-    bound = [[one for one in _bound_in(f) if isinstance(one, int | float)] for f in functions]
-    return _plain(str([[value for value in part if value is not None] for part in parts] + bound))
-
-
-def _bound_in(function: Any) -> list[object]:
-    """Returns the values that a function takes from elsewhere, such as the step of a resume."""
-    if isinstance(function, partial):
-        return [*function.args, *function.keywords.values()]
-    if not inspect.isfunction(function):
-        return []
-    cells = [one.cell_contents for one in function.__closure__ or () if one != CellType()]
-    names = map(function.__globals__.get, function.__code__.co_names)
-    return [*cells, *names, *(function.__defaults__ or ())]
+    return _plain(str([[value for value in part if value is not None] for part in parts]))
 
 
 def check_inner(own: Settings, of_job: Settings) -> None:

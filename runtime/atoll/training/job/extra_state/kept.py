@@ -39,6 +39,9 @@ undone in them. That takes up to 27 ms, and twice this memory."""
 LOOP, LARGE_OF_LOOP = "atoll.loop", "atoll.loop.large"
 """The names of the objects that `loop_state` adds to the script's."""
 
+AT_SITE = "at_site"
+"""What the state of `LOOP` has under this key goes only into the island's own checkpoint."""
+
 LOADED = "atoll.loaded"
 """Under this key, `resume_from` may name the kept objects that its caller has loaded."""
 
@@ -94,12 +97,16 @@ class KeptSnapshot:
     def bytes_of(self, name: str) -> torch.Tensor:
         return self.apart[name] if name in self.apart else _part(self.objects[name], self.data)
 
-    def values(self) -> dict[str, Any]:
-        """Returns everything but the tensors' bytes, as JSON."""
+    def values(self, *, is_own: bool = False) -> dict[str, Any]:
+        """Returns everything but the tensors' bytes, as JSON. Unless it `is_own`, other sites may
+        get it."""
+        objects = dict(self.objects)
+        if not is_own and AT_SITE in (state := objects.get(LOOP, {}).get("state", ())):
+            objects[LOOP] = objects[LOOP] | {"state": {k: state[k] for k in state if k != AT_SITE}}
         return {
             "round": self.round,
             "island": self.island,
-            "objects": self.objects,
+            "objects": objects,
             "numbers": self.numbers,
             "left_out": list(self.left_out),
             **({"resting": dict(self.resting)} if self.resting else {}),

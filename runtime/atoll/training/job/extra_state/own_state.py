@@ -198,7 +198,7 @@ class OwnState:
             allocate=lambda nbytes: self._objects_memory.take(nbytes, lease),
             divide=self._divide,
         )
-        values, groups = kept.values(), {_GROUP: kept.tensors()}
+        values, groups = kept.values(is_own=True), {_GROUP: kept.tensors()}
         if self._processes is not None:
             values[_PROCESSES] = self._processes
         groups[BUFFERS] = {name: buffer.detach().cpu().clone() for name, buffer in self._buffers()}

@@ -97,8 +97,6 @@ class InnerLoop:
         shared, constraints = self._shared, self._copies.constraints
         if self.loop_checks is not None:
             self.loop_checks.after_step(loss)
-        if steps == 1 and shared.progress_state.done.steps and self._is_first:
-            self.state.check_own_loader()
         if steps == 1 and not self._session.shard and not remote.is_remote(self._inner):
             warn_if_coarse(self._inner)
         missed = 0 if self.state.has_schedule else shared.progress_state.done.steps

@@ -89,7 +89,7 @@ class OpenRound:
         if self._keep is not None:
             kept = self._keep.capture(shared.round, shared.session.island, large=False)
             kept = self._keep.for_undoing(kept)
-            values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
+            values[_KEPT], groups[_KEPT] = kept.values(is_own=True), kept.tensors()
         base = own()
         # A step is stored again when the loop's body has ended, so half steps are counted.
         steps = 2 * work.steps - shared.session.script.is_before_tail
@@ -101,14 +101,15 @@ class OpenRound:
 
     def marked(self, own: Snapshot, *, lacks_work: bool = False) -> Snapshot:
         """Marks the only island's own state, unless a resumed job gets the same bits from it."""
-        is_inexact = self._is_hurried or (lacks_work and self._tally.steps_in_round)
+        has_work = self._tally.steps_in_round or self._ops.launched != self._shared.index
+        is_inexact = self._is_hurried or (lacks_work and has_work)
         is_marked = is_inexact and self._is_alone
         return replace(own, values=own.values | {_INEXACT: True}) if is_marked else own
 
     def warn_if_inexact(self) -> None:
         """Call it once a job whose rounds do not follow the clock has resumed."""
         if self._was_inexact and not (session := self._shared.session).shard:
-            logger.warning(_OTHER_BITS, session.script.line_of_method)
+            logger.warning(_OTHER_BITS, session.script.line)
 
     def targets(self, values: dict[str, Any]) -> Targets:
         """Returns the tensors to read such work into, if the own state with `values` has any."""

@@ -1,0 +1,51 @@
+"""The numbers of a loop, as they go through a checkpoint into a new process."""
+
+import collections
+import json
+
+import torch
+
+from atoll.training.job.extra_state.loop_numbers import LoopNumbers
+from atoll.training.job.loop_checks.fingerprints import Fingerprints
+
+
+class Meter:
+    def __init__(self):
+        self.window, self.count = collections.deque(maxlen=20), 0
+
+
+class Process:
+    """Has meters that come into being in the loop, as those of torchvision's recipes do."""
+
+    def __init__(self):
+        self.meters = collections.defaultdict(Meter)
+        self.scopes = {"main": {"meters": self.meters}}
+        self.numbers = LoopNumbers(torch.device("cpu"), lambda _: False)
+        self.prints = Fingerprints(set, set())
+        self.numbers.begin({("main", "meters"): self.meters})
+        self.prints.begin(self.scopes, is_first=True)
+
+    def step(self, loss):
+        self.meters["loss"].window.append(loss)
+        self.meters["loss"].count += 1
+
+    def stored(self, *, is_private=False):
+        variables = {("main", "meters"): self.meters}
+        return json.dumps(self.numbers.saved(variables, (2, 1), is_private=is_private))
+
+
+def test_meters_that_the_loop_has_made_survive_two_restarts():
+    job = Process()
+    job.step(1.5), job.step(2.5)
+    second, third = Process(), Process()
+    second.numbers.restore(second.scopes, json.loads(job.stored()))
+    third.numbers.restore(third.scopes, json.loads(second.stored()))
+    assert vars(third.meters["loss"]) == vars(job.meters["loss"])
+    assert not third.prints.differing(third.scopes, job.prints.state(job.scopes))
+
+
+def test_a_window_of_private_numbers_stays_in_the_process():
+    job = Process()
+    job.step(0.123456)
+    assert "0.123456" in job.stored()
+    assert "0.123456" not in job.stored(is_private=True)
