@@ -26,11 +26,11 @@ class Saved:
 
     def __init__(self, generators: Iterable[Any] | None = None) -> None:
         every = (random, np.random, torch.default_generator) if generators is None else generators
-        self._states = [(one, _state_of(one)) for one in every]
+        self._states = [(one, state_of(one)) for one in every]
 
     @property
     def have_drawn(self) -> bool:
-        return any(_state_of(one) != state for one, state in self._states)
+        return any(state_of(one) != state for one, state in self._states)
 
     def restore(self) -> None:
         for one, state in self._states:
@@ -91,7 +91,8 @@ def _parts_of(one: Any) -> Iterator[Any]:
         yield from list(getattr(one, "__dict__", {}).values())
 
 
-def _state_of(one: Any) -> Any:
+def state_of(one: Any) -> Any:
+    """Returns a generator's state as plain values."""
     if isinstance(one, torch.Generator):
         return one.get_state().tolist()
     if isinstance(one, np.random.Generator):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import inspect
 import itertools
 import logging
 import math
@@ -64,12 +65,13 @@ def content_of(dataset: Any, order: Integers | None = None, *, is_brief: bool = 
     return encode(fields)
 
 
-def content_of_stream(sources: Sequence[Shards]) -> Content:
-    """Summarizes the beginning of each source's first shard, unless it has a fingerprint."""
+def content_of_stream(sources: Sequence[Shards], *, anew: bool = False) -> Content:
+    """Summarizes the beginning of each source's first shard, unless it has a fingerprint. With
+    `anew`, one that was read when it was divided is read again if it may have changed."""
     fields: dict[str, Summary] = {}
     for number, source in enumerate(sources[:_MAX_FIELDS]):
         try:
-            found = {} if source.fingerprint else _stream_fields(source)
+            found = {} if source.fingerprint else _stream_fields(source, anew)
         except Exception as error:  # noqa: BLE001 - The user's code. Its reader reports the error.
             logger.debug("the stream's content is not compared: %r", error)
         else:
@@ -77,14 +79,27 @@ def content_of_stream(sources: Sequence[Shards]) -> Content:
     return encode(fields)
 
 
-def _stream_fields(source: Shards) -> dict[str, Summary]:
-    if isinstance(source, Adapted) and source.fields is not None:
+def has_state(data: Any) -> bool:
+    """Returns whether a stream can save and load its position. Some need arguments for that."""
+    try:
+        inspect.signature(data.state_dict).bind()
+    except (AttributeError, TypeError, ValueError):
+        return False
+    return hasattr(data, "load_state_dict")
+
+
+def _stream_fields(source: Shards, anew: bool) -> dict[str, Summary]:
+    if (
+        isinstance(source, Adapted)
+        and source.fields is not None
+        and not (anew and source.may_change)
+    ):
         return dict(source.fields)
     first, second = source.open(0, 0), source.open(0, 0)
     if first is second and isinstance(first, Iterator):
         return {}  # Reading would use its samples up.
     shards: list[Any] = [first, second]
-    remembers = first is second and hasattr(first, "load_state_dict")
+    remembers = first is second and has_state(first)
     state = copy.deepcopy(shards[0].state_dict()) if remembers else None
 
     def read() -> list[Any]:

@@ -138,4 +138,8 @@ def _content_of(
 
     if isinstance(data, Ordered | SampledBatches):
         return data.content(is_brief=is_brief)
-    return content_of(data, is_brief=is_brief) if sources is None else content_of_stream(sources)
+    return (
+        content_of(data, is_brief=is_brief)
+        if sources is None
+        else content_of_stream(sources, anew=is_brief)
+    )

@@ -401,6 +401,8 @@ class DataCalls:
             refuses = limits.rounds is None
             checking = partial(self._same.checking, method, refuses=refuses, may_be_redrawn=is_pass)
             return iterate(source, limits, checking)
+        if isinstance(source, StreamSource) and steering.kind != "shared":
+            source.reader.hide_states(trusts_shards=steering.marks_rounds)
         claim = Claim(
             name=steering.options.name or self._session.island,
             kind=steering.kind,

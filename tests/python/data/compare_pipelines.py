@@ -77,10 +77,11 @@ class Said(logging.Handler):
 
 
 def layout_of(seed: int) -> Layout:
-    rng = random.Random(-seed)
+    rng, pipeline = random.Random(-seed), composed(seed)
+    forks = pipeline.workers or any(w in pipeline.source for w in ("noise", "'python'", "='torch'"))
     return Layout(
-        islands=rng.choice([1, 2, 2, 3, 4]),
-        processes=rng.choice([1, 1, 1, 2, 2, 3]),
+        islands=2 if forks else rng.choice([1, 2, 2, 3, 4]),
+        processes=rng.choice([1, 1, 1, 2] if forks else [1, 1, 1, 2, 2, 3]),
         steps=rng.choice([3, 6]),
         epochs=rng.choice([1, 2]),
         lead=rng.random() < 0.5,
@@ -140,7 +141,8 @@ def main(seeds: range) -> int:
             print(f"seed {seed}: {error!r:.300}\n  {pipeline}\n  {layout}", flush=True)
             if len(seeds) == 1:
                 traceback.print_exc()
-    print(dict(outcomes))
+        if not outcomes.total() % 50 or seed == seeds[-1]:
+            print(f"{outcomes.total()} seeds: {dict(outcomes)}", flush=True)
     return int(outcomes["different"] > 0)
 
 

@@ -183,6 +183,12 @@ class Indexed(Own):
     def __len__(self):
         return len(self.ids)
 
+    def state_dict(self, num_samples):
+        return {"samples": num_samples}
+
+    def load_state_dict(self, state):
+        raise AssertionError("nobody has its state")
+
     def __getitem__(self, index):
         raise AssertionError("an index says nothing about the samples of an epoch")
 

@@ -14,7 +14,7 @@ pytest.importorskip("torchdata", reason="pip install torchdata")
 
 import stream_bytes
 from compare_pipelines import compare, layout_of
-from pipelines import Pipeline, composed, paths, stream
+from pipelines import Pipeline, composed, ids_in, paths, stream
 from simulated_job import Given, Job, Layout
 
 from atoll import errors
@@ -109,6 +109,15 @@ def test_a_broken_line_is_named_by_its_file_and_row_without_its_text(tmp_path, s
     assert sorted(trained) == [*range(17), *range(18, 30)]
     shards, samples = left_out(job.position.sources[0])
     assert (shards, samples) == (1, pytest.approx(24, abs=4))
+
+
+def test_a_broken_line_is_also_named_in_a_stream_that_all_processes_read(tmp_path):
+    with open(paths("json", range(3), 24, str(tmp_path))[2], "a") as file:
+        file.write("{\n{}\n")
+    given = Given(dataset=stream("json", range(3), 24, str(tmp_path)).take(500))
+    row = len(ids_in(2, 24)) + 1
+    with pytest.raises(errors.DataError, match=rf"0002.json\) cannot be read at row {row} "):
+        Job(lambda *_: given, Layout()).run()
 
 
 def test_a_generator_of_samples_is_not_named_by_them():

@@ -13,6 +13,7 @@ import torch
 
 import atoll
 from atoll.data.journal import audit, read
+from atoll.data.shards.ledger import all_items
 
 LENGTHS = [7, 0, 30, 12, 55, 3, 18, 44]
 
@@ -152,6 +153,20 @@ def test_a_job_that_may_skip_leaves_out_the_rest_of_a_shard_and_counts_it(tmp_pa
         assert read(job.folder)[job.session.island][-1].extent.unread_shards == 1
         with pytest.raises(atoll.errors.DataError, match="cannot be read at row 4"):
             job.train(stream_of(LENGTHS, broken=[2, 3, 4, 6, 7]))
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_the_state_of_a_private_shard_stays_in_its_process(job, private):
+    class Buffered:
+        def __iter__(self):
+            return iter(range(100))
+
+        def state_dict(self):
+            return {"buffer": "a sample"}
+
+    job.train(atoll.Shards(lambda _: Buffered(), count=1), rounds=2, private=private)
+    (item,) = all_items(job.outer.rounds.shared.stream.sources[0])
+    assert bool(item.mark.state) != private
 
 
 def test_invalid_arguments_are_refused(job):

@@ -6,5 +6,6 @@ Start at `items` for the vocabulary, and then at `ledger`.
 - The shared state is pure: `ledger` tracks the unread items, and `balancer` assigns them to
   readers. After each round, every island reports the pieces that it has used in a `memo`.
 - In each process, `batches` yields the steps that `reader` assembles. Every source has a `feed`
-  that prefetches on a thread, through a `cursor` over the user's shard (`source`).
+  that prefetches its `lanes` on a thread, through a `cursor` over each shard of the `stream`.
+  `failures` describes what cannot be read. `atoll.data.sources` finds other libraries' shards.
 """

@@ -56,7 +56,7 @@ class StreamWarnings:
         """Whether the stream yields different samples on every read, making digests useless."""
 
         self.state_disabled = False
-        """Whether shard states have turned out to be too large, or not JSON."""
+        """Whether shard states are private, too large, or not JSON."""
 
     def disable_state(self) -> None:
         """Stops sending shard states to other islands, with a warning."""

@@ -37,13 +37,14 @@ def error_at(name: str, rows: int, error: Exception) -> errors.DataError:
         reason = str(error)
     elif isinstance(error, OSError) and error.errno:
         reason += f": {os.strerror(error.errno)}"
+    file = _file_of(error)
     for cause in _causes(error):
         if type(cause).__name__ == "ArrowInvalid" and str(cause).startswith("JSON"):
             # Arrow parses many rows at once. If it names one, it counts from the first of them.
             found = re.search(r" in row (\d+)$", str(cause))
-            rows = _lines_before_invalid_json(name) or rows + int(found[1] if found else 0)
+            rows = _lines_before_invalid_json(file or name) or rows + int(found[1] if found else 0)
             break
-    if (file := _file_of(error)) and os.path.basename(file) not in name:
+    if file and os.path.basename(file) not in name:
         name += f" ({file})"
     result = errors.DataError(f"{name} cannot be read at row {rows + 1} ({reason})")
     result.__cause__ = error

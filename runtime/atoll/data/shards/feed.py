@@ -96,6 +96,10 @@ class ShardFeed:
         """Returns the piece with its shard state packed for sending."""
         return pack_state(piece, self._warnings)
 
+    def hide_states(self) -> None:
+        """Makes another reader of a shard find its place by reading from the start."""
+        self._warnings.state_disabled = True
+
     def observations(self) -> list[ShardPiece]:
         """Returns empty pieces that report the shard lengths and failures seen while reading."""
         with self._changed:

@@ -41,8 +41,8 @@ _PIECE_BYTES = 16
 """A piece takes about this many bytes in a memo."""
 
 _FEW_FILES = (
-    "this stream mixes its files and has only %d, so %d islands read each of them and keep their "
-    "share; with %d files for each island, every file is read once"
+    "this stream has only %d files, so several processes read each and keep their share, which "
+    "multiplies the reading; with %d files or more, each is read about once"
 )
 _UNEVEN = (
     "the stream has ended in some processes of this island and not in others; the others' further "
@@ -95,6 +95,13 @@ class StreamReader:
         for feed, plan in zip(self._feeds, plans, strict=True):
             feed.seed = plan.seed
 
+    def hide_states(self, *, trusts_shards: bool) -> None:
+        """Sends no shard's `state_dict()` that may hold samples, as a buffer of tokens does. With
+        `trusts_shards`, the state of a plain `Shards` is known to be a position."""
+        for source, feed in zip(self._sources, self._feeds, strict=True):
+            if not (source.has_plain_state if isinstance(source, Adapted) else trusts_shards):
+                feed.hide_states()
+
     def begin(self, turn: int, peer: bytes, ledgers: Sequence[ShardLedger], settled: int) -> None:
         """Starts a round, unless `turn` is the round that an abandoned iterator already started.
 
@@ -125,8 +132,10 @@ class StreamReader:
                 if isinstance(source, Adapted):
                     source.on_pass(epoch, ledger.passes - 1)
             islands = len({reader.reader_id[0] for reader in ledger.readers})
-            if plan.copies(islands) > 1 and not self.part.index:
-                self._warnings.once(_FEW_FILES, plan.shards, plan.copies(islands), plan.width)
+            is_few = plan.copies(islands) > 1 or plan.shards < len(ledger.readers)
+            if is_few and isinstance(source, Adapted) and not (source.notice or self.part.index):
+                enough = max(plan.width * islands, len(ledger.readers))
+                self._warnings.once(_FEW_FILES, plan.shards, enough)
             feed.set_items(
                 [i for i in items if not (isinstance(i, Opened) and peer in i.refused)],
                 lanes=plan.lanes(islands, len(ledger.readers)),

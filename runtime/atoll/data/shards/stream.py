@@ -71,6 +71,10 @@ class Adapted(Shards):
         """Returns a shard's path or URL, if it has one."""
         self.fields: Mapping[str, Summary] | None = None
         """A summary of the first samples, if they have been read."""
+        self.may_change = False
+        """Whether `fields` may become outdated, and the stream can be read to find out."""
+        self.has_plain_state = False
+        """Whether a shard's `state_dict()` is known to hold no samples."""
         self.notice = ""
         """Tells the user what the division costs or changes."""
         self.obstacle = ""

@@ -12,7 +12,7 @@ from atoll.data.generators import seeded
 from atoll.data.probing import STREAM_SAMPLES
 from atoll.data.shards.stream import Adapted
 from atoll.data.sources.reading import Undividable
-from atoll.data.sources.steadiness import steadiness_of
+from atoll.data.sources.steadiness import Memory, steadiness_of
 
 MIXED = 10
 """A reader of a shuffled stream mixes this many files, as `datasets` does by default."""
@@ -42,6 +42,8 @@ def by_files(
         first: The file by whose rows islands compare their streams.
     """
     found = steadiness_of(lambda: rows(first, 0), owner, seeds=False)
+    if isinstance(found.memory, Memory) and found.memory.only_draws:  # as an augmentation does
+        found = steadiness_of(lambda: rows(first, 0), (), seeds=False)
     if found.memory is not None:
         raise Undividable("a function of this stream remembers earlier rows")
     if not found.keeps_order:

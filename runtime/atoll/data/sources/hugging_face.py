@@ -111,7 +111,7 @@ class _Division:
             first=first,
         )
         stream.name = lambda number: source.files[number].path
-        stream.on_pass = self._prepare
+        stream.on_pass, stream.has_plain_state = self._prepare, True
         return stream
 
     def _prepare(self, epoch: int, newest: int) -> None:
@@ -220,6 +220,7 @@ def _whole(data: Any, reading: Reading, why: str) -> Adapted:
 
     stream = as_one_shard(rows, _code_of(data), reading, "stream", why)
     stream.on_pass = lambda at, newest: epochs.setdefault(at, _epoch_of(data, reading, at, newest))
+    stream.has_plain_state = True
     if any(map(operators.is_unseeded, shuffles)):
         stream.obstacle = (
             f"{why or 'each process has other files'}, and its shuffle has no seed; give it one"
@@ -239,6 +240,7 @@ def _released(data: Any) -> Adapted:
         return _Stateless(shard) if operators.SHUFFLE in kinds else shard
 
     stream = Adapted(open_shard, count)
+    stream.has_plain_state = bool(kind_of(data))
     stream.notice = _RELEASED if count > 1 and not kinds <= operators.BY_ROW else ""
     return stream
 

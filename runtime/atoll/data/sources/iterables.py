@@ -11,9 +11,10 @@ from typing import Any
 import torch
 from torch.utils import data as torch_data
 
+from atoll.data.probing import has_state
 from atoll.data.shards.stream import Adapted
 from atoll.data.sources.reading import Reading
-from atoll.data.sources.steadiness import Memory, State, has_state, steadiness_of
+from atoll.data.sources.steadiness import Memory, State, steadiness_of
 
 Rows = Callable[[int], Iterable[Any]]
 """Returns the samples of a pass."""
@@ -66,8 +67,8 @@ def as_one_shard(rows: Rows, owner: Any, reading: Reading, name: str, why: str) 
         if memory is not None:
             starts = {0: memory.first}
             stream = Adapted(lambda _, epoch: _remembering(rows, memory, starts, epoch), 1)
-        if memory is not None or has_state(owner):  # Reading it again would move it on.
-            stream.fields = found.fields
+        # Reading a stream with a memory again would move it on.
+        stream.fields, stream.may_change = found.fields, not (memory or has_state(owner))
         if not found.keeps_order:
             stream.obstacle = (
                 f"this {name} gives other samples each time it is read; seed what shuffles it, for "
@@ -106,6 +107,10 @@ class _Pass:
         self._resumed: Any = None
 
     def __iter__(self) -> Iterator[Any]:
+        if isinstance(self._memory, Memory) and self._memory.only_draws:
+            self._memory.draw_for(self._epoch)
+            yield from self._rows(self._epoch)
+            return
         if self._resumed is None:
             known = max(at for at in self._starts if at <= self._epoch)
             for missed in range(known, self._epoch):

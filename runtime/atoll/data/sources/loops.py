@@ -107,10 +107,14 @@ class LoopSource:
             return {"dataset": stream, "num_workers": 0, "loader": rest}
         if (self._sampler is None) == (self._batches is None):
             return {"dataset": data}  # `Loader` refuses both.
+        sampler, batches = (
+            for_one_process(one, part) if part.count > 1 else one
+            for one in (self._sampler, self._batches)
+        )
         return sampled(
             data,
-            for_one_process(self._sampler, part),
-            for_one_process(self._batches, part),
+            sampler,
+            batches,
             batch_size=given.batch_size,
             drop_last=given.drop_last,
             collate=given.collate,

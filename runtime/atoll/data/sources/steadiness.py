@@ -11,14 +11,16 @@ import itertools
 import logging
 import operator
 import types
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from atoll.data.content import Summary
-from atoll.data.generators import KINDS, Saved, generators_of, reachable, seeded
-from atoll.data.probing import STREAM_SAMPLES, summaries_of
+from atoll.data.generators import KINDS, Saved, generators_of, reachable, seeded, state_of
+from atoll.data.probing import STREAM_SAMPLES, has_state, summaries_of
+from atoll.model.stateful import seed_generator
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +34,7 @@ class Memory:
     which a filter drops duplicates."""
 
     def __init__(self, owner: Any) -> None:
-        self._generators = [*generators_of(owner)]
+        self._generators = [(one, Saved([one])) for one in generators_of(owner)]
         self._slots: list[tuple[Any, Any]] = []
         for one in reachable(owner, _is_scripts):
             if isinstance(one, types.FunctionType):
@@ -45,10 +47,13 @@ class Memory:
         self.first = self.saved()
 
     def saved(self) -> Any:
-        return Saved(self._generators), [_value_of(*slot) for slot in self._slots]
+        return [Saved([one]) for one, _ in self._generators], [
+            _value_of(*slot) for slot in self._slots
+        ]
 
     def restore(self, saved: Any) -> None:
-        saved[0].restore()
+        for state in saved[0]:
+            state.restore()
         for (holder, name), value in zip(self._slots, saved[1], strict=True):
             if value is _MISSING:
                 continue
@@ -65,7 +70,25 @@ class Memory:
         pairs = zip(self._slots, self.first[1], strict=True)
         changed = [(slot, value) for slot, value in pairs if _has_changed(*slot, value)]
         self._slots = [slot for slot, _ in changed]
-        self.first = self.first[0], [value for _, value in changed]
+        self._generators = [(one, state) for one, state in self._generators if state.have_drawn]
+        self.first = [state for _, state in self._generators], [value for _, value in changed]
+
+    @property
+    def has_drawn(self) -> bool:
+        """After `keep_changed`: whether the stream draws from generators of its own."""
+        return bool(self._generators)
+
+    @property
+    def only_draws(self) -> bool:
+        return self.has_drawn and not self._slots
+
+    def draw_for(self, epoch: int) -> None:
+        """Gives the generators their first states or, for a later pass, seeds that follow from
+        those. An island that joins then need not read the passes before."""
+        for one, state in self._generators:
+            state.restore()
+            if epoch:
+                seed_generator(one, zlib.crc32(f"{epoch} {state_of(one)}".encode()))
 
 
 class State:
@@ -80,10 +103,6 @@ class State:
 
     def restore(self, saved: Any) -> None:
         self._owner.load_state_dict(copy.deepcopy(saved))
-
-
-def has_state(data: Any) -> bool:
-    return hasattr(data, "state_dict") and hasattr(data, "load_state_dict")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +148,8 @@ def steadiness_of(
                 again = summaries_of(read())
                 if len(_common(first, again)) > len(_common(first, second)):
                     found, second = one, again
+        if found is None and state is None and memory.has_drawn:
+            found = memory  # Its draws may show only in later samples.
         if back := found or state:
             back.restore(back.first)
     except Exception as error:  # noqa: BLE001 - The user's code. Its reader reports the error.
