@@ -4,5 +4,6 @@ This package implements `Session.batches`. Start at `ledger`, which assigns each
 share. `plan` cuts a share into batches, `order` shuffles the samples, and `batches` is the iterator
 that ties them together. `journal` records which samples were used, and `auditor` checks
 that. `mixture` draws from several data sets. The subpackage `shards` does the same for streams,
-whose length is unknown, and `streams` reads token files.
+whose length is unknown, `sources` finds the shards of other libraries' streams, and `streams`
+reads token files.
 """
