@@ -309,7 +309,9 @@ class LoopState(Stateful):
         """Returns the ids of the job's data, and of the objects that travel whole."""
         named = (*self._script.data, *(one.value for one in self._script.kept.values()))
         groups = getattr(self._inner, "param_groups", ())
-        return self._ids | self._found.ids | {*map(id, (*named, *groups))}
+        modules = (x for x in (*named, *self._known[1:]) if isinstance(x, torch.nn.Module))
+        parameters = (one for module in modules for one in module.parameters())
+        return self._ids | self._found.ids | {*map(id, (*named, *groups, *parameters))}
 
     def _unnamed_of_0_5(self) -> dict[str, State]:
         """Returns what 0.5 has taken for sums of the epoch. Some were batches."""
