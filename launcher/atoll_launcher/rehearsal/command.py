@@ -22,7 +22,7 @@ _LEAST_S = 10.0
     "--time",
     "time_",
     metavar="TIME",
-    default="5m",
+    default="10m",
     show_default=True,
     help="Time limit of the rehearsal.",
 )

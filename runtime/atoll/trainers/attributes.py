@@ -3,7 +3,7 @@
 That is the attributes which have changed since training began, and which no library's class
 assigns. They are kept if their type or their shape shows that they hold no sample: numbers, objects
 with `state_dict()`, and tensors that were there before the first batch. With private data only
-numbers are. What is not put back is named in a warning after a restart.
+numbers are, and none once other sites have joined. What is not put back is named in a warning after a restart.
 
 Thread: the user's.
 """
@@ -14,7 +14,7 @@ import copy
 import functools
 import itertools
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -58,7 +58,7 @@ def declared(owner: Any, advice: str = "keep only numbers, text and tensors in i
 
 def undeclared(owner: object, kept: KeptState, known: Collection[object], advice: str) -> Part:
     """Keeps an object's attributes, apart from the `known` objects, which are kept elsewhere."""
-    one = _Attributes(owner, known, lambda: kept.is_private)
+    one = _Attributes(owner, known, kept)
     return Part(one.read, one.load, advice, True, True, one.still_lacks, _numbers_in)
 
 
@@ -101,8 +101,8 @@ def variables(model: torch.nn.Module, known: Collection[object]) -> Part:
 class _Attributes:
     """Compares with the values at the first `read`."""
 
-    def __init__(self, owner: object, known: Collection[object], is_private: Callable[[], bool]):
-        self._owner, self._is_private = owner, is_private
+    def __init__(self, owner: object, known: Collection[object], kept: KeptState) -> None:
+        self._owner, self._kept = owner, kept
         self._of_library = frames.assigned_by(
             (*itertools.filterfalse(is_of_script, type(owner).__mro__),)
         )
@@ -135,8 +135,8 @@ class _Attributes:
         return [f"`{path}`" for path in paths if path in own]
 
     def _holds_no_sample(self, path: str, value: Any) -> bool:
-        if _is_number(value) or self._is_private():
-            return _is_number(value)
+        if _is_number(value) or self._kept.is_private:
+            return _is_number(value) and not self._kept.has_sites
         if has_state(value) or (type(value) in (list, deque) and all(map(_is_number, value))):
             return True
         return (shapes := _shapes_of(value)) is not None and shapes == self._shapes.get(path)

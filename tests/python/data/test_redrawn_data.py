@@ -32,7 +32,7 @@ def train(folder, draw, *, private, kind=lambda data: data, ends_at=(9, 0)):
             for at, batch in enumerate(session.batches(given, batch_size=4, private=private)):
                 if ends_at == (epoch, at):
                     return seen
-                seen += batch.tolist()
+                seen += [] if session.script.is_repeating else batch.tolist()
                 outer.step()
     return seen
 

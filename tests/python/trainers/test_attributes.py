@@ -27,7 +27,7 @@ class Callback:
 
 
 def watched(callback, has_sites=False):
-    part = undeclared(callback, SimpleNamespace(has_sites=has_sites), [], "")
+    part = undeclared(callback, SimpleNamespace(has_sites=has_sites, is_private=has_sites), [], "")
     part.read()
     return part
 
@@ -40,7 +40,7 @@ def handed_over(act, has_sites=False):
     act(old)
     values = part.read()
     lost = values.pop(LOST) + watched(new).load(values)
-    return new, [name.split()[0] for name in lost]
+    return new, [name.strip("`") for name in lost]
 
 
 def test_attributes_that_have_changed_are_put_back_and_no_others():
@@ -54,10 +54,9 @@ def test_a_flag_is_named_and_left_since_its_deed_is_not_done_here():
     assert (new.best, new.is_frozen, lost) == (2, False, ["is_frozen"])
 
 
-def test_nothing_is_put_back_beside_an_attribute_that_cannot_be():
+def test_an_attribute_that_cannot_be_put_back_is_named():
     new, lost = handed_over(Callback.open)
-    assert new.best is None
-    assert {"file", "best"} <= {*lost}
+    assert (new.best, lost) == (2, ["file"])
 
 
 def test_nothing_leaves_a_site_with_data_of_its_own():

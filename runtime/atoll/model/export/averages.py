@@ -43,8 +43,7 @@ def averages_in(checkpoint: Checkpoint, weights: Mapping[str, torch.Tensor]) -> 
     """Returns the kept objects whose tensors have the shapes of most of the `weights`."""
     wanted = Counter(tuple(tensor.shape) for tensor in weights.values())
     total, found = sum(tensor.numel() for tensor in weights.values()), dict[str, Average]()
-    for name, island, versions in _with_variables(_kept(checkpoint)):
-        tensors = dict(_tensors("", versions))
+    for name, island, tensors in _with_variables(_kept(checkpoint)):
         shapes = Counter(_whole_shape(each[0]) for each in tensors.values())
         alike = sum(torch.Size(shape).numel() * n for shape, n in (shapes & wanted).items())
         if 2 * alike > total and name not in _OF_TRAINERS:
@@ -73,16 +72,28 @@ def _kept(checkpoint: Checkpoint) -> Iterator[tuple[str, str, list[Saved]]]:
 
 def _with_variables(
     objects: Iterator[tuple[str, str, list[Saved]]],
-) -> Iterator[tuple[str, str, list[Saved]]]:
-    """Replaces the two objects that hold a loop's state by the variables in them."""
+) -> Iterator[tuple[str, str, dict[str, Sequence[Saved]]]]:
+    """Yields the tensors of each object, or of each variable if it holds a loop's state."""
     for name, island, versions in objects:
         if not name.startswith("atoll.loop"):
-            yield name, island, versions
+            yield name, island, dict(_tensors("", versions))
             continue
         inside = children_of(versions)["variables"] if name == "atoll.loop" else versions
         for path, variable in children_of(inside).items():
-            parts = children_of(variable)
-            yield path, island, parts.get("value") or parts.get("state") or parts["attributes"]
+            yield path, island, dict(_of_variable("", variable))
+
+
+def _of_variable(path: str, versions: Sequence[Saved]) -> Iterator[tuple[str, Sequence[Saved]]]:
+    """Yields the tensors in a `State` of `atoll.session.kept_variables`."""
+    state = children_of(versions)
+    if whole := state.get("value") or state.get("state"):
+        yield from _tensors(path, whole)
+        return
+    parts = children_of(state.get("attributes", ()))
+    for item in map(children_of, children_of(state.get("items", ())).values()):
+        parts[item[0][0].read()] = item[1]
+    for key, part in parts.items():
+        yield from _of_variable(f"{path}.{key}" if path else str(key), part)
 
 
 def _tensors(path: str, versions: Sequence[Saved]) -> Iterator[tuple[str, Sequence[Saved]]]:
