@@ -6,6 +6,7 @@ batch. Workers may therefore prefetch any part of a round.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain, tee
@@ -57,6 +58,30 @@ class _RoundSampler:
 
     def __iter__(self) -> Iterator[Sequence[int]]:
         return iter(self.lists)
+
+
+class _Seeding(list[int]):
+    """The indices of a batch, which seed the worker that receives them. Its generators would
+    otherwise begin anew after a restart, and give the rest of the pass other augmentation."""
+
+    def __init__(self, indices: Sequence[int], epoch: int | None) -> None:
+        import torch
+
+        super().__init__(indices)
+        self._seed = hash((torch.initial_seed(), epoch or 0, *indices)) % (1 << 63)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _in_worker, (self._seed, [*self])
+
+
+def _in_worker(seed: int, indices: list[int]) -> list[int]:
+    import numpy as np
+    import torch
+
+    random.seed(seed)
+    np.random.seed(divmod(seed, 1 << 32))
+    torch.default_generator.manual_seed(seed)
+    return indices
 
 
 class Loader:
@@ -149,7 +174,8 @@ class Loader:
         if self._data_loader is None:
             self._data_loader = self._make_data_loader()
         # The workers' iterator discards the rest of an interrupted round by itself.
-        self._sampler.lists = lists
+        has_workers = self._data_loader.num_workers > 0
+        self._sampler.lists = (_Seeding(x, self._epoch) for x in lists) if has_workers else lists
         return iter(self._data_loader)
 
     def close(self) -> None:

@@ -198,6 +198,7 @@ class IslandLoader:
     def _spare(self) -> Iterator[Any]:
         for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
             yield send_to_device(batch, self._accelerator.device)
+        self.rounds.moves_schedules = True
 
     def close(self) -> None:
         """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent.

@@ -3,7 +3,8 @@
 That is the attributes which have changed since training began, and which no library's class
 assigns. They are kept if their type or their shape shows that they hold no sample: numbers, objects
 with `state_dict()`, and tensors that were there before the first batch. With private data only
-numbers are, and none once other sites have joined. What is not put back is named in a warning after a restart.
+numbers are, and none once other sites have joined. What is not put back is named in a warning after
+a restart.
 
 Thread: the user's.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from typing import Any, cast
 
 import numpy as np
@@ -135,6 +136,24 @@ def test_prefetched_but_undelivered_samples_stay_unused():
     assert sum(ledgers.count(share.spans) for share in method.used) == 60
     plain = run(Rounds(3, early={1: 1}), 0)
     assert seen == torch.cat([batch["x"][:, 0] for batch in plain]).tolist()
+
+
+class Noise(Pairs):
+    def __getitem__(self, index):
+        return torch.tensor([torch.rand(()), np.random.rand(), random.random()])
+
+
+def test_workers_draw_the_same_for_a_batch_after_a_restart_and_anew_in_each_pass():
+    def drawn(epoch, first):
+        loader = Loader(Noise(), None, workers=2, options={})
+        loader.begin_pass(epoch)
+        batches = [*loader.batches(np.arange(6).reshape(3, 2)[first:], no_lookahead)]
+        loader.close()
+        return torch.cat(batches)
+
+    whole = drawn(0, 0)
+    assert torch.equal(drawn(0, 1), whole[2:])
+    assert len(torch.cat([whole, drawn(1, 0)]).unique()) == 2 * whole.numel()
 
 
 def test_close_stops_the_workers():

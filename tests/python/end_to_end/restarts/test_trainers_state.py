@@ -62,6 +62,13 @@ def test_a_killed_loop_with_accelerate_ends_with_the_same_bits_and_variables(mom
     assert judge(with_faults(plain, Fault(kind="kill", at=at)), plain) == "same"
 
 
+def test_a_prepared_schedule_goes_on_after_a_repeated_step():
+    plain = undisturbed("accelerate", "a schedule by step", "loader.epochs()")
+    assert (
+        judge(with_faults(plain, Fault(kind="kill", at=pause_after(plain, 2, 0))), plain) == "same"
+    )
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("library", "name", "kind"),

@@ -45,7 +45,8 @@ def script(make, resume_from=None, *, in_one_call=False, leaves_after=None):
                 loss = learn(model, inner, *batch)
                 schedule.step()
                 outer.step(loss)
-                seen.append((epoch, outer.position.fraction, schedules.count_of(schedule)))
+                if not session.script.is_repeating:
+                    seen.append((epoch, outer.position.fraction, schedules.count_of(schedule)))
             if epoch is not None and epoch == leaves_after:
                 break
         return seen

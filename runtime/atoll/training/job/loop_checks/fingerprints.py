@@ -179,7 +179,8 @@ class Fingerprints:
                 one for one in (*value.parameters(), *value.buffers()) if not self._is_apart(one)
             ]
             return [own, [one for one in parts if torch.is_tensor(one) and not self._is_apart(one)]]
-        is_declared = has_state(value) or frames.is_of_script(value)
+        is_loader = any(issubclass(type(one), DataLoader) for one in parts)  # as Accelerate's
+        is_declared = (has_state(value) and not is_loader) or frames.is_of_script(value)
         return [one for one in parts if is_declared or issubclass(type(one), _ARRAYS)]
 
 
