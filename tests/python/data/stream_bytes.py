@@ -49,9 +49,9 @@ USUAL = {
 }
 
 
-def pipeline_of(name: str, kind: str, files: int, folder: str) -> Pipeline:
+def pipeline_of(name: str, kind: str, files: int, folder: str, rows: int = ROWS) -> Pipeline:
     source = USUAL[name].replace("KIND", repr(kind)).replace("FILES", f"range({files})")
-    return Pipeline(source=source.replace("ROWS", str(ROWS)).replace("FOLDER", repr(folder)))
+    return Pipeline(source=source.replace("ROWS", str(rows)).replace("FOLDER", repr(folder)))
 
 
 @contextlib.contextmanager
@@ -141,6 +141,7 @@ def train(folder: str, out: str, sources: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--files", type=int, nargs="+", default=[100, 1000])
+    parser.add_argument("--rows", type=int, default=ROWS, help="the mean of a file")
     parser.add_argument("--kind", choices=["json", "parquet"], default="json")
     parser.add_argument("--only", nargs="+", default=[*USUAL])
     parser.add_argument("--real", action="store_true")
@@ -149,8 +150,10 @@ def main() -> None:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for files in args.files:
-            paths(args.kind, range(files), ROWS, folder)
-            pipelines = [pipeline_of(name, args.kind, files, folder) for name in args.only]
+            paths(args.kind, range(files), args.rows, folder)
+            pipelines = [
+                pipeline_of(name, args.kind, files, folder, args.rows) for name in args.only
+            ]
             ones = [alone(one, folder) for one in pipelines]
             jobs: Any = (
                 simulated(one, folder, lead=args.lead, slowest=args.slowest) for one in pipelines
