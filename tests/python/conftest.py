@@ -26,6 +26,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 # Without a GPU the kernels run in Triton's interpreter, which is chosen when Triton is imported.
 if not os.path.exists("/dev/nvidiactl"):
     os.environ.setdefault("TRITON_INTERPRET", "1")
+    os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed would say so on stdout.
 # Without keys, the driver for S3 would ask the cloud's metadata service.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 

@@ -179,6 +179,8 @@ def _import(modules: list[str]) -> None:
         importlib.import_module(module)
         if module == "torch":  # Skip its C++ destructors (0.2 s). Later ones, atoll's too, run.
             _libc.on_exit(_libc._exit, None)
+    if "accelerate" in sys.modules and find_spec("deepspeed"):  # Each trainer would import it.
+        importlib.import_module("deepspeed")
     del sys.modules["triton"]
     libraries |= {name.partition(".")[0] for name in sys.modules}
     libraries -= {"__main__", "builtins", "sys", "atoll", "atoll_launcher"}

@@ -15,6 +15,7 @@ from atoll import errors
 from atoll.model.optimizers import local_optimizer, positions_of, stepped_by, undo_casts
 from atoll.model.packed import Packed, shard_like
 from atoll.model.tensors import is_wrapper, local_of
+from atoll.model.weights.finding import with_whole_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -269,7 +270,7 @@ def stateful_of(name: object, obj: Any) -> Stateful:
     if callable(getattr(obj, "state_dict", None)) and callable(
         getattr(obj, "load_state_dict", None)
     ):
-        return _WithStateDict(obj)
+        return _WithStateDict(with_whole_state(obj))
     if isinstance(obj, torch.Generator):
         return _TorchGenerator(obj)
     if isinstance(obj, np.random.Generator):

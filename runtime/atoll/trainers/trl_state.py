@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+from atoll.model.weights.finding import with_whole_state
+
 if TYPE_CHECKING:
     from atoll.trainers.overrides import Overrides
     from atoll.trainers.rounds import TrainerRounds
@@ -136,10 +138,11 @@ class _Reference:
         self._mixed = due
 
     def state_dict(self) -> dict[str, Any]:
-        return {"model": self._callback.ref_model.state_dict(), "mixed": self._mixed}
+        reference = with_whole_state(self._callback.ref_model)
+        return {"model": reference.state_dict(), "mixed": self._mixed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._callback.ref_model.load_state_dict(state["model"])
+        with_whole_state(self._callback.ref_model).load_state_dict(state["model"])
         self._mixed = int(state["mixed"])
 
 

@@ -62,6 +62,14 @@ def require_reachable(model: torch.nn.Module) -> None:
         )
 
 
+def with_whole_state(kept: Any) -> Any:
+    """Returns an object of `keep=`, or a stand-in if its `state_dict()` would lack its weights."""
+    import torch
+
+    parameters = kept.parameters() if isinstance(kept, torch.nn.Module) else ()
+    return zero.Partitions(kept) if any(hasattr(p, "ds_tensor") for p in parameters) else kept
+
+
 def is_wrapper_level(level: str, parent: torch.nn.Module | None = None) -> bool:
     """Returns whether a wrapper has inserted this level into the names, below `parent`."""
     if level != "module" or parent is None:

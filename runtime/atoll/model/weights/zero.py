@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -35,7 +35,7 @@ _ALONE = (
     "another process of this island has not entered shared_weights(), and ZeRO needs all of them; "
     "enter it in all, and let only one write files inside it"
 )
-_TESTED = "0.16.9 and 0.20.4"
+_TESTED = "0.20.4"
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _OF_LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 
@@ -258,6 +258,23 @@ def _rank_in(group: Any) -> int:
     import torch.distributed as dist
 
     return dist.get_rank(group)
+
+
+class Partitions:
+    """The state of a module that ZeRO-3 shards, whose own `state_dict()` has empty parameters."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        state = self._module.state_dict(keep_vars=True)
+        return {name: getattr(one, "ds_tensor", one).data for name, one in state.items()}
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        for name, own in self.state_dict().items():
+            own.copy_(state[name].view(own.shape))
+        for parameter in self._module.parameters():
+            getattr(parameter, "partition", bool)()  # frees a gathered copy
 
 
 class _Counters:

@@ -58,6 +58,8 @@ class Flat:
         for place in places:
             place.weights = place.located(torch.nn.Parameter(place.of(tensor), requires_grad=False))
             vars(place.weights)["model_dtype"] = place.parameter.dtype
+            if hasattr(place.parameter, "quant_state"):  # bitsandbytes may store it as bf16.
+                vars(place.weights)["quant_state"] = None
 
     def follow_memory(self) -> None:
         """Renews the views if the tensor has moved, as it does in `engine.offload_states`."""

@@ -21,6 +21,9 @@ from torch.utils.data import DataLoader
 
 import atoll
 
+sys.path.append(str(Path(__file__).parents[2]))
+from outages import lose_the_coordinator
+
 BATCH, RATE, WARM_UP = 2, 0.01, 4
 ROWS = [
     dict.fromkeys(("input_ids", "labels"), torch.tensor([n % 29, n % 29 + 1, 30, 31]))
@@ -43,6 +46,8 @@ class Plan:
     """DeepSpeed's configuration names the optimizer and the schedule."""
     dies_at: int = 0
     """The last island's first process is killed in this step of the job."""
+    outage: bool = False
+    """It loses the coordinator instead."""
     returns_at: int = 0
     """Island 0 waits in this step for the other."""
     save_steps: int = 0
@@ -87,7 +92,10 @@ def before_step(session, method, step: int) -> None:
         restart=session.settings.restart,
     )
     is_victim = int(bool(plan.returns_at)) == ISLAND and not (session.settings.restart or RANK)
-    if is_victim and step >= plan.dies_at > 0:
+    if is_victim and step >= plan.dies_at > 0 and plan.outage:
+        plan.dies_at = 0
+        lose_the_coordinator(session)
+    elif is_victim and step >= plan.dies_at > 0:
         if not plan.returns_at:
             time.sleep(1)  # Its checkpoint is written in the background.
         os.kill(os.getpid(), signal.SIGKILL)

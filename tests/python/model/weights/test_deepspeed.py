@@ -57,7 +57,15 @@ def check_parts(folder: Path, *cases: str, processes: int = 2) -> None:
 
 
 def test_each_process_has_its_part_of_the_master_weights(tmp_path):
-    cases = ("0-bf16", "2-fp16", "2-round-robin", "3-sub-groups", "rules", "refusals")
+    cases = (
+        "0-bf16",
+        "2-fp16",
+        "2-round-robin",
+        "3-sub-groups",
+        "rules",
+        "refusals",
+        "kept-module",
+    )
     check_parts(tmp_path, *cases)
 
 
@@ -156,10 +164,10 @@ def check_export(
     assert not any(one.equal(one.bfloat16().float()) for one in trained)  # They are the masters.
 
 
-def assert_rates_follow(folder: Path, steps: int) -> None:
+def assert_rates_follow(folder: Path, steps: int, *, slack: float = 0.06) -> None:
     for one in records(folder, "steps"):
         if one["step"] > 8:
-            assert one["rate"] == pytest.approx((steps - one["step"]) / (steps - 4), abs=0.06), one
+            assert abs(one["rate"] - (steps - one["step"]) / (steps - 4)) <= slack, one
 
 
 KILLS = {
@@ -174,6 +182,7 @@ KILLS = {
     "plain-1-fp16-configured": {"stage": 1, "dtype": "fp16", "configured": True},
     "plain-2-strips": {"stage": 2, "offload": True, "options": {"fragments": 12}},
     "plain-3-quorum": {"stage": 3, "options": {"quorum": 1, "fragments": 2}},
+    "plain-3-outage": {"stage": 3, "outage": True},
     "plain-2-lora": {"lora": True, "method": "DiLoCo", "options": {"sync_every": 4}},
 }
 
@@ -184,10 +193,12 @@ KILLS = {
 def test_a_killed_island_joins_again_and_the_export_is_the_jobs_model(folder, name):
     plan = KILLS[name]
     run(folder, steps=70, dies_at=12, returns_at=24, **plan)
-    assert any(one["restart"] and one["island"] for one in records(folder, "steps"))
+    assert any(one["island"] and one["step"] > 30 for one in records(folder, "steps"))
+    assert any(one["restart"] for one in records(folder, "steps")) != ("outage" in plan)
     assert len([*folder.glob("end-*.pt")]) == 4
     check_export(folder, lora="lora" in plan, library=plan.get("library", ""))
-    assert_rates_follow(folder, 70)
+    # In a plain loop a joiner's schedule is up to two rounds old, and fp16 holds it for some steps.
+    assert_rates_follow(folder, 70, slack=0.06 if "library" in plan else 0.15)
     if plan.get("library") == "huggingface":
         assert_has(load(folder, "saved-1", lora="lora" in plan), last_weights(folder))
 

@@ -169,6 +169,12 @@ if __name__ == "__main__":
                 with pytest.raises(atoll.errors.MisuseError, match="ZeRO needs all of them"):
                     held.meet()
             dist.barrier()
+        elif case == "kept-module":
+            source, target = (make(CONFIGS["3-bf16"])[0] for _ in range(2))
+            train(source, 2)
+            train(target, 1)
+            stateful_of("kept", target).load(stateful_of("kept", source).state(), None)
+            torch.testing.assert_close(*(on_cpus.whole_weights(one) for one in (source, target)))
         elif case == "refusals":
             check_refusals()
         else:
