@@ -210,7 +210,8 @@ def _warned(evidence: Evidence, name: str) -> Check | None:
 
 
 def _warnings(evidence: Evidence) -> list[Record]:
-    killed = evidence.compared[1].of("warning")
+    killed = evidence.compared[1].of("warning")  # Its rounds and checkpoints are not the script's.
+    killed = [one for one in killed if one.get("logger", "").startswith("atoll.train")]
     return [*evidence.alone.of("warning"), *_events(evidence, "warning"), *killed]
 
 

@@ -61,7 +61,8 @@ class Comparing:
                     os.kill(os.getpid(), signal.SIGKILL)
         weights = {name: local_of(one).detach() for name, one in parameters_of(model).items()}
         apart = {*map(id, (*self._data, *model.modules(), *model.parameters()))}
-        scopes = frames.scopes_of(frames.script_frames(""))
+        own = [x for x in frames.script_frames("") if x.f_globals.get("__package__") != __package__]
+        scopes = frames.scopes_of(own)
         groups = enumerate(getattr(inner, "param_groups", ()))
         return {
             "rates": {f"group {at}": float(group.get("lr") or 0) for at, group in groups},
