@@ -164,9 +164,9 @@ def check_export(
     assert not any(one.equal(one.bfloat16().float()) for one in trained)  # They are the masters.
 
 
-def assert_rates_follow(folder: Path, steps: int, *, slack: float = 0.06) -> None:
+def assert_rates_follow(folder: Path, steps: int, *, slack: float = 0.06, after: int = 8) -> None:
     for one in records(folder, "steps"):
-        if one["step"] > 8:
+        if one["step"] > after:
             assert abs(one["rate"] - (steps - one["step"]) / (steps - 4)) <= slack, one
 
 
@@ -257,7 +257,7 @@ def test_a_job_goes_on_from_the_trainers_own_checkpoint(folder, plan):
     (folder / "steps.jsonl").unlink()
     run(folder, steps=50, save_steps=100, resumes=True, logs="later", **plan)
     assert min(one["step"] for one in records(folder, "steps")) == 20
-    assert_rates_follow(folder, 50)
+    assert_rates_follow(folder, 50, after=20)  # That step has the stored rate, as without atoll.
     check_export(folder, logs="later", library=plan["library"])
 
 
