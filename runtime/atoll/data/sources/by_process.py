@@ -16,7 +16,8 @@ from atoll.data.shards.stream import Adapted
 
 NOTICE = (
     "this data gives each process of an island other samples, so every island reads all of it and "
-    "keeps its share of the steps; data that is the same in all processes is divided better"
+    "keeps its share of the steps. An epoch ends with the process that has the fewest batches, and "
+    "the others' further ones are left out; data that is the same in all processes avoids both"
 )
 
 
