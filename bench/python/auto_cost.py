@@ -1,16 +1,19 @@
 """Measures what `Auto` adds to the time and the device memory of a plain training loop.
 
-    python bench/python/auto_cost.py [--size 1b] [--link 1gbit] [--seconds 24]
+    python bench/python/auto_cost.py [--size 1b] [--link 1gbit] [--seconds 90]
 
 One island trains the Llama of examples/pretrain.py: without atoll, then with `Auto` and its default
-settings, and then without again. The other island stands for a site with its own accelerator. It
-trains on a few tokens and sleeps for the rest of each step, in all three runs. Its part of each
-exchange runs on the same accelerator, so the cost is rather too high than too low. The learning
-rate is 0 until `Auto` begins. Otherwise the islands' weights would differ, and one would first
-fetch the other's, which takes 35 s for 1 B parameters at 1 Gbit/s.
+settings, and then without again. The other island stands for a site with its own accelerator, and
+stays off this one. It sleeps through each step, and sends zeros of the real size over the real link
+without computing them, so this measures a time and no training. The learning rate is 0 until `Auto`
+begins. Otherwise the islands' weights would differ, and one would first fetch the other's.
 
 The time is that of whole rounds after the first third of the run, with everything in it: waits,
 copies, and steps that an exchange has slowed. The memory is the growth of torch's peak.
+
+What `Auto` adds to a step has four parts. *Link* is the wait for results while the accelerator has
+nothing to do. *Kernels* is how much longer any kernel runs, and *bus* how much longer only a copy
+does, both in a profile of further rounds. The *interpreter* has the rest, in which nothing runs.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ import asyncio
 import json
 import os
 import sys
+import threading
 import time
+from collections import Counter
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +40,66 @@ PLANNED = 12
 2 % of a run, and they then end before the timing begins."""
 PARTNER_PACE = 0.95
 """The other island is a little faster, so that nobody waits for its steps."""
+PROFILED_ROUNDS = 2
+
+
+def skip_arithmetic() -> None:
+    """Makes this process exchange zeros and leave its state as it is, in no time."""
+    from atoll.model.flat import passes
+    from atoll.training.rounds import device_mean, engine, integrity
+    from atoll.training.rounds.chunks.op import ChunkedOp
+    from atoll.training.rounds.timing import merge
+
+    def measure(op: Any, mean: Any, *_: object) -> passes.DeltaInfo:
+        op._mean = mean
+        mean.open(op._device)
+        mean.end_puts(0)
+        return passes.DeltaInfo()
+
+    def step(op: Any, out: Any, **_: object) -> passes.StepInfo:
+        digests = {kind: op._current.published(kind) for kind in out.home}
+        return passes.StepInfo(finite=True, digests=digests)
+
+    def nothing(*_: object, **__: object) -> None:
+        pass
+
+    for owner, replaced in {
+        ChunkedOp: {"measure": measure, "step": step, "theta_digests": nothing},
+        device_mean.AcceleratorMean: {
+            "_sum": lambda _, piece, __: piece.room.zero_(),
+            "end_puts": lambda mean, _: setattr(mean, "_has_ended_puts", True),
+        },
+        engine.Rounds: {"_capture_model": nothing},
+        integrity.Parity: {"_is_due": nothing},
+        merge.Merge: {"apply": nothing},
+        merge.KeepWork: dict.fromkeys(("on_stage", "before_absorb"), nothing),
+    }.items():
+        for name, function in replaced.items():
+            setattr(owner, name, function)
+
+
+def time_waits() -> Callable[[], float]:
+    """Returns a function for the seconds that the loop has waited for results so far."""
+    from atoll.training.rounds.exchange_thread import _Task
+
+    waits_s, result = [0.0], _Task.result
+
+    def timed(task: Any) -> Any:
+        began_s, value = time.perf_counter(), result(task)
+        if threading.current_thread() is threading.main_thread():
+            waits_s.append(time.perf_counter() - began_s)
+        return value
+
+    _Task.result = timed  # type: ignore[method-assign, assignment]
+    return lambda: sum(waits_s)
+
+
+def covered_s(spans: Iterable[tuple[float, float]]) -> float:
+    """Returns the time in which any of these spans of microseconds lasts."""
+    total = last = 0.0
+    for begin, end in sorted(spans):
+        total, last = total + max(0.0, end - max(begin, last)), max(last, end)
+    return total / 1e6
 
 
 class Island:
@@ -49,42 +115,83 @@ class Island:
         args, self._device = pretrain.arguments(words), pretrain.join_processes()
         torch.manual_seed(0)
         self._model = pretrain.make_model(args, self._device)
+        if not is_measured:  # It has drawn the same weights there.
+            self._model.to(device := torch.device("cpu"))
+            self._device = device
+            torch.cuda.empty_cache()
+            skip_arithmetic()
         self._inner = pretrain.make_optimizer(self._model, "adamw", 0.0)
-        shape = (args.accumulate, args.batch_size, args.length) if is_measured else (1, 1, 8)
+        shape = args.accumulate, args.batch_size, args.length
         self._passes = torch.randint(args.vocabulary, shape, device=self._device)
-        self._is_measured, self._pace_s = is_measured, 0.0
+        self._is_measured, self._pace_s, self._stepped_s = is_measured, 0.0, 0.0
         self._step()
         self._step()
         return {"parameters": sum(parameter.numel() for parameter in self._model.parameters())}
 
     def plain(self, steps: int, pace_s: float) -> dict[str, Any]:
-        self._pace_s = 0.0 if self._is_measured else pace_s
+        self._pace_s = pace_s
         began_s = self._now_s()
         for _ in range(steps):
             self._step()
         return {"step_s": (self._now_s() - began_s) / steps, "peak": self._peak()}
+
+    def profile(self) -> dict[str, Any]:
+        return self._profiled(lambda: len([self._step() for _ in range(3)]))
 
     def auto(self, steps: int, link: str, fragments: int | None) -> dict[str, Any]:
         import atoll
 
         for group in self._inner.param_groups:
             group["lr"] = 1e-4
-        with atoll.join({"metrics_port": -1, "max_rate": link}) as session:
+        with atoll.join({"metrics_port": -1, "max_rate": link, "outlier_ratio": 0}) as session:
             options = {"steps": PLANNED * steps, "fragments": fragments}
             outer = atoll.Auto(session, self._model, self._inner, **options)
             self._say("Auto has the job's state")
-            marks: list[tuple[int, float]] = []
-            taken = 0
+            marks: list[tuple[int, float, float]] = []
+            taken, waited_s = 0, time_waits()
             while outer.progress.steps < steps or len(marks) < 2:  # equal on both islands
                 outer.step(self._step())
                 taken += 1
                 if outer.just_synced and 3 * outer.progress.steps >= steps:
-                    marks.append((taken, self._now_s()))
+                    marks.append((taken, self._now_s(), waited_s()))
                 if outer.just_synced:
                     self._say(f"round {outer.round} has ended after step {taken} of {steps}")
             answer = {"marks": marks, "choice": outer.choice, "peak": self._peak()}
+
+            def train_on() -> int:
+                first, end = outer.steps_taken, outer.round + PROFILED_ROUNDS
+                while outer.round < end:
+                    outer.step(self._step())
+                return int(outer.steps_taken - first)
+
+            answer |= self._profiled(train_on)
             outer.finish()
-            return answer | {"digest": outer.rounds.shared.digest}
+            return answer
+
+    def _profiled(self, train: Callable[[], int]) -> dict[str, Any]:
+        """Returns a step's seconds with kernels, with only copies, and with each kernel."""
+        import torch
+        from torch.profiler import ProfilerActivity, profile
+
+        if self._device.type != "cuda":
+            train()
+            return {"kernels_s": 0.0, "bus_s": 0.0, "by_kernel": {}}
+        self._now_s()
+        with profile(activities=[ProfilerActivity.CUDA]) as profiler:
+            steps, _ = train(), self._now_s()
+        spans: dict[bool, list[tuple[float, float]]] = {False: [], True: []}
+        by_kernel: Counter[str] = Counter()
+        for event in profiler.events():
+            if event.device_type == torch.autograd.DeviceType.CUDA:
+                begin, end = event.time_range.start, event.time_range.end
+                spans["HtoD" in event.name or "DtoH" in event.name].append((begin, end))
+                by_kernel[event.name[:120]] += (end - begin) / 1e6 / steps
+        kernels_s, busy_s = covered_s(spans[False]), covered_s(spans[False] + spans[True])
+        return {
+            "kernels_s": kernels_s / steps,
+            "bus_s": (busy_s - kernels_s) / steps,
+            "by_kernel": by_kernel,
+        }
 
     def _say(self, text: str) -> None:
         if self._is_measured:
@@ -93,15 +200,20 @@ class Island:
     def _step(self) -> Any:
         import torch
 
-        began_s = time.perf_counter()
+        if not self._is_measured:
+            smallest = min(self._model.parameters(), key=torch.numel)
+            smallest.grad = torch.randn_like(smallest)
+            self._inner.step()
+            self._inner.zero_grad()
+            time.sleep(max(0.0, self._stepped_s + self._pace_s - time.perf_counter()))
+            self._stepped_s = time.perf_counter()
+            return None
         for tokens in self._passes:
             loss = self._model(tokens, tokens.roll(-1, 1))
             (loss / len(self._passes)).backward()
         torch.nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
         self._inner.step()
         self._inner.zero_grad()
-        if self._pace_s:
-            time.sleep(max(0.0, began_s + self._pace_s - self._now_s()))
         return loss.detach()
 
     def _now_s(self) -> float:
@@ -134,11 +246,11 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
         steps = max(12, round(args.seconds / guess["step_s"]))
         paced = {"steps": max(3, steps // 6), "pace_s": PARTNER_PACE * guess["step_s"]}
         before, _ = await ask("plain", **paced)
-        auto, other = await ask("auto", steps=steps, link=args.link, fragments=args.fragments)
+        plain, _ = await ask("profile")
+        auto, _ = await ask("auto", steps=steps, link=args.link, fragments=args.fragments)
         after, _ = await ask("plain", **paced)
-    if auto["digest"] != other["digest"]:
-        raise GroupError("the islands' states differ")
-    (first, first_s), (last, last_s) = auto["marks"][0], auto["marks"][-1]
+    (first, first_s, waited_s), (last, last_s, all_waited_s) = auto["marks"][0], auto["marks"][-1]
+    added = Counter(auto["by_kernel"]) - Counter(plain["by_kernel"])
     return {
         **built,
         "tokens": args.accumulate * args.batch_size * args.length,
@@ -147,6 +259,11 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
         "steps": last - first,
         "plain_s": [before["step_s"], after["step_s"]],
         "auto_s": (last_s - first_s) / (last - first),
+        "parts_s": {
+            "link": (all_waited_s - waited_s) / (last - first),
+            **{name: auto[f"{name}_s"] - plain[f"{name}_s"] for name in ("bus", "kernels")},
+        },
+        "by_kernel": dict(added.most_common(16)),
         "added_bytes": auto["peak"] - before["peak"] if auto["peak"] else None,
     }
 
@@ -174,7 +291,7 @@ def main() -> None:
     add("--accumulate", type=int, default=2, help="passes in a step (2)")
     add("--link", default="1gbit", help="what each island may send (1gbit)")
     add("--fragments", type=int, help="(Auto's choice)")
-    add("--seconds", type=float, default=24, help="of training with Auto, at least (24)")
+    add("--seconds", type=float, default=90, help="of training with Auto, at least (90)")
     try:
         found = asyncio.run(measure(parser.parse_args()))
     except GroupError as error:
@@ -186,6 +303,12 @@ def main() -> None:
     share = 2 * found["auto_s"] / (before_s + after_s) - 1
     print(f"Auto: {found['auto_s']:.4f} s a step over {found['steps']} steps, {share:+.1%}")
     print(f"  {found['choice']}")
+    parts_s, plain_s = found["parts_s"], (before_s + after_s) / 2
+    parts_s["interpreter"] = found["auto_s"] - plain_s - sum(parts_s.values())
+    for name, seconds in parts_s.items():
+        print(f"  {name:12} {1000 * seconds:7.2f} ms a step, {seconds / plain_s:+.1%}")
+    for name, seconds in found["by_kernel"].items():
+        print(f"    {1000 * seconds:7.2f} ms  {name}")
     if found["added_bytes"] is not None:
         print(f"  {found['added_bytes'] / found['parameters']:.2f} bytes a parameter on the device")
 

@@ -7,17 +7,20 @@ thread begins on GPU 0, as in CUDA. One that uses the accelerator from there wou
 another process's GPU, so the run fails even if the error is caught. Streams do nothing: their order
 is tested only on a real accelerator.
 
-`torch.cuda.stand_in.counts` has the bytes that crossed the bus, how often the host waited, and each
-kernel's launches. With `stand_in.is_dry`, kernels are only counted and new tensors hold zeros.
+`torch.cuda.stand_in.counts` has the bytes that crossed the bus, how often the host waited, the
+calls of torch on the GPU's tensors, and each kernel's launches.
+ With `stand_in.is_dry`, kernels are only counted and new tensors hold zeros.
 Without `stand_in.has_compiler` they fail as Triton's first launch does. `stand_in.overwrite` takes
 a tensor's memory away, as the next run of a CUDA graph does with its results.
 """
 
 import contextlib
+import math
 import os
 import runpy
 import sys
 import threading
+import time
 import traceback
 from collections import Counter
 from pathlib import Path
@@ -77,6 +80,8 @@ class StrictCuda(StrictDevice):
 
     counts = counts
     is_dry, has_compiler = False, True
+    limit_bytes, failures = math.inf, 0
+    """A call that allocates beyond the limit fails, and is counted."""
     is_behind = False
     """Whether queued work stays unfinished until the host waits for it."""
 
@@ -99,6 +104,7 @@ class StrictCuda(StrictDevice):
         args, kwargs = [*map(translated, args)], {k: translated(v) for k, v in kwargs.items()}
         if any(map(is_on_device, tensors_in(args))) or kwargs.get("device") == FAKE_DEVICE:
             use(name)
+            count("calls", name not in ("numel", "__len__", "is_contiguous", "stride"))
             if any(hasattr(x.untyped_storage(), "is_overwritten") for x in tensors_in(args)):
                 raise RuntimeError(
                     "accessing tensor output of CUDAGraphs that has been overwritten"
@@ -110,9 +116,13 @@ class StrictCuda(StrictDevice):
             return args[0]
         if name.startswith("_foreach_copy"):
             return func(*args, **kwargs)
+        used, peak = self.used.get(None, 0), self.peak.get(None, 0)
         result = super().__torch_function__(func, types, args, kwargs)
         if self.is_dry and name in ("empty", "new_empty", "empty_like"):
             result.zero_()
+        if self.used.get(None, 0) > max(used, self.limit_bytes):
+            self.failures, self.peak[None], result = self.failures + 1, peak, None
+            raise torch.OutOfMemoryError(f"{name} has no room")
         self._count_traffic(name, args, kwargs, result)
         return result
 
@@ -135,8 +145,9 @@ class StrictCuda(StrictDevice):
 
 
 def count(what, amount=1):
-    is_behind = threading.current_thread().name == "atoll-write-back"
-    counts[f"{what} in the background" if is_behind else what] += amount
+    name = threading.current_thread().name
+    counts[f"{what} in the background" if name == "atoll-write-back" else what] += amount
+    counts["waits of the exchange"] += amount * (what == "waits" and name == "atoll-exchange")
 
 
 UNCHECKED = ("detach", "_has_compatible_shallow_copy_type", "numel", "size", "dim", "element_size")
@@ -165,7 +176,14 @@ class Stream:
         use("a stream")
         return not StrictCuda.is_behind
 
-    wait_stream = wait_event = record_event = record = wait = __enter__
+    def record(self, *_):
+        self._recorded_s = time.monotonic()
+        return self.__enter__()
+
+    def elapsed_time(self, later):
+        return 1000 * (later._recorded_s - self._recorded_s)
+
+    wait_stream = wait_event = record_event = wait = __enter__
 
 
 class Runtime:
@@ -224,6 +242,7 @@ def install():
         mem_get_info=lambda *_: (TOTAL_BYTES - allocated(), TOTAL_BYTES),
         memory_allocated=allocated,
         memory_reserved=allocated,
+        memory_stats=lambda *_: {"num_ooms": mode.failures},
         max_memory_allocated=lambda *_: mode.peak.get(None, 0),
         reset_peak_memory_stats=lambda *_: mode.peak.update({None: allocated()}),
     )

@@ -81,6 +81,8 @@ class AllReduce(Exchange[Mean]):
             device = shared.device if shared.residence is None else None
             pin = shared.device is not None and shared.device.type == "cuda"
             self.residuals = [self.residual_type(size, name, device, pin=pin) for size in sizes]
+            if shared.residence is not None:
+                shared.residence.include(self.residuals)
         if self.spares_small_tensors:
             shapes = [fragment.shapes for fragment in shared.layout.fragments]
             self.exact = [*map(ExactNumbers, exact_ranges(shapes, shards=shared.session.shards))]

@@ -127,8 +127,8 @@ class Residual:
     def keep_unchanged(self, keeps: bool) -> None:
         self.keeps_unchanged = keeps
 
-    def move_to(self, device: torch.device) -> None:
-        self.e = self.e.to(device)
+    def move_to(self, vector: Tensor) -> None:
+        self.e = vector.copy_(self.e)
 
     def note_summed(self, summed: Summed) -> None:
         self.summed = summed if self.covers_mean else Summed()
@@ -201,10 +201,10 @@ class MeanResidual(Residual):
     covers_mean = True
 
     def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
-        is_changed = delta.bool() if self.keeps_unchanged else None
-        delta += e
-        if is_changed is not None:
-            encoded.keep(delta, is_changed)
+        if self.keeps_unchanged:
+            encoded.add_where_changed(delta, e)
+        else:
+            delta += e
 
     def left(
         self, delta: Tensor, e: Tensor, weight: float, mean: AcceleratorMean, span: slice

@@ -223,10 +223,11 @@ class Method:
         """
         with contextlib.ExitStack() as stack:
             stack.enter_context(self.rounds.session.activity.working("evaluating or saving"))
+            self.rounds.script.before_evaluation()
             stack.enter_context(self.rounds.script.copies.set_aside())
             project = self.rounds.script.constraints.for_shared_weights()
             for fragment, state in self.rounds.shared.by_fragment():
-                stack.callback(fragment.show(state.theta))
+                stack.callback(fragment.show(state.nearest_theta))
             project()
             self.rounds.script.copies.weights.after_write()
             stack.enter_context(self.rounds.shared.attached.buffers.shown())

@@ -153,6 +153,7 @@ class Lifetime(Connection):
             is_done = self._closed or self.progress.is_at_limit
             stranding.sample(self._client.membership(), round_, time.monotonic(), is_done=is_done)
             self._ending.stranded, self._ending.islands = stranding.cause, stranding.islands
+            getattr(self._method, "on_sample", bool)()
         self.wind_down.sample()
         self._publisher.observe(is_followed=self.activity.is_followed)
         super()._check_deadlines()

@@ -49,7 +49,7 @@ class Logbook:
             pieces = f", in {rounds.fragments} fragments" if rounds.fragments > 1 else ""
             every = decisions.every(chosen["sync_every"])
             what = f"one island trains alone, with an outer step {every}{pieces}"
-        return f"{what}. Settings: {settings}, outer state on {rounds.shared.device or 'the host'}"
+        return f"{what}. Settings: {settings}, outer state {rounds.shared.whereabouts}"
 
     def after_step(self) -> None:
         """Records the rounds that have been planned since the last call."""

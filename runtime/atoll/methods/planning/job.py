@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from atoll.methods.traffic import codec_bits
 from atoll.training.rounds import schedule
+from atoll.training.rounds.chunks.room import Needs
 
 METHODS = ("data-parallel", "diloco", "streaming", "sparseloco", "noloco")
 """Ordered by how much they change training, least first.
@@ -173,24 +174,34 @@ def accelerator_bytes_per_param(choice: MethodChoice, job: Job, *, outer_device:
     """
     if not outer_device or choice.method == "data-parallel" or choice.sends_phi:
         return 4.0
-    state = "paged" if largest_share(job, choice) < 1 else "resident"
-    return outer_bytes(choice, job, state) / job.params
+    return outer_bytes(choice, job, "resident") / job.params
 
 
 def outer_bytes(choice: MethodChoice, job: Job, state: str) -> float:
     """Returns a method's peak on the accelerator of a process that holds all of `job`. Its state is
-    "resident" there, "paged" or on the "host"."""
+    "resident" there, "paged" in the least memory, or on the "host"."""
     if state == "host":
         return 4.0 * job.params
     if choice.method not in IN_CHUNKS:
         whole = memory_bytes_per_param(replace(choice, overlap=0), job, islands=1)
         return (whole + 4 * bool(choice.overlap)) * job.params
-    largest = largest_share(job, choice) * job.params
-    resident = (8 + 4 * choice.error_feedback) * (state == "resident")
-    copies = ops_in_flight(job, choice)  # Each has a copy of its fragment.
-    # A step reads three chunks. Three hashers keep a sixteenth of up to eight chunks each.
-    chunks = 4 * (3 + choice.error_feedback) * min(CHUNK, largest) + 0.75 * min(8 * CHUNK, largest)
-    return resident * job.params + (4 * copies + wire_bytes(choice)) * largest + chunks
+    needs = needs_of(choice, job)
+    return needs.bytes_of(needs.room_for(needs.fragments * (state == "resident")))
+
+
+def needs_of(choice: MethodChoice, job: Job) -> Needs:
+    """Describes a method that runs in chunks, for a process that holds all of `job`."""
+    count, copies = len(fragments(job, choice)), ops_in_flight(job, choice)
+    return Needs(
+        fragments=count,
+        largest=largest_share(job, choice) * job.params,
+        chunk=CHUNK,
+        kinds=2,
+        has_residual=choice.error_feedback,
+        ops=max(1, min(count, copies)),
+        copies=copies,
+        wire_bytes=wire_bytes(choice),
+    )
 
 
 def ops_in_flight(job: Job, choice: MethodChoice) -> int:

@@ -15,9 +15,11 @@ from atoll.methods.planning.job import (
     Job,
     MethodChoice,
     largest_share,
+    needs_of,
     outer_bytes,
     wire_bytes,
 )
+from atoll.training.rounds.chunks.room import Room, spare_bytes
 
 _PARAMS_PER_SQUARE = 13
 """A layer of width C has 2.5 C^2 parameters in attention, and 3 matrices of 3.5 C^2."""
@@ -32,6 +34,10 @@ _DRIVER_BYTES = 2 << 30
 """CUDA's context and NCCL's buffers lie outside torch's allocator."""
 _USABLE = 0.95
 """The rest is left for the allocator's gaps, as in `atoll.training.rounds.state.outer_device`."""
+_BUS_BYTES_PER_S, _BUSES = 50e9, 4
+"""PCIe 5 as measured on an H200. The GPUs of a node share so many of them: two have one switch."""
+_CROSSING = {"resident": 1.0, "paged": 25.0, "without room": 45.0}
+"""The bytes per parameter that a round of `Auto` moves over the bus, and that are waited for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +96,9 @@ class Fit:
     """The peak of one process on its accelerator, and of all processes on the host.
 
     Attributes:
-        state: Where the outer state will be: "resident", "paged" or "host".
+        state: Where the outer state will be: "resident", "paged", "host", or resident in part, as
+            "12/16".
+        bus_s: The time for which a round of `Auto` occupies the bus.
         training_bytes: Parameters, gradients and moments.
         step_bytes: Activations, and whatever else exists only during a step.
         host_bytes: What the host's memory must hold.
@@ -102,6 +110,7 @@ class Fit:
     """
 
     state: str
+    bus_s: float = 0.0
     training_bytes: float
     step_bytes: float
     outer_bytes: float
@@ -133,15 +142,21 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
     share = replace(
         job, params=-(-job.params // node.gpus), outside_params=job.outside_params // node.gpus
     )
-    states = ["resident", "paged" if choice.method in IN_CHUNKS else "host"]
-    states = states[1:] if largest_share(job, choice) < 1 or choice.sends_phi else states
-    for state in ["host"] if step.offloads else states:
-        outer = 0.0 if step.offloads else outer_bytes(choice, share, state)
-        if is_replicated and state != "host":  # a buffer for the other processes' slices
-            outer += 4 * share.params
-        if (total := training + transient + outer) <= node.usable_bytes:
-            break
-    needed, version, own = _host_bytes_per_param(job, choice, state)
+    others = training + transient + 4 * share.params * is_replicated  # the other processes' slices
+    state, room, outer = "resident", Room(), outer_bytes(choice, share, "resident")
+    if step.offloads:
+        state, outer, resident = "host", 0.0, 0.0
+    elif choice.method in IN_CHUNKS:
+        needs = needs_of(choice, share)
+        room = needs.room_in(spare_bytes(node.gpu_bytes - _DRIVER_BYTES, others))
+        room = needs.room_for(room.resident) if room.older else room  # They only save copies.
+        resident, outer = room.resident / needs.fragments, needs.bytes_of(room)
+        state = {0: "paged", 1: "resident"}.get(resident, f"{room.resident}/{needs.fragments}")
+    elif not (resident := others + outer <= node.usable_bytes and not choice.sends_phi):
+        state, outer = "host", outer_bytes(choice, share, "host")
+    outer += 4 * share.params * (is_replicated and state != "host")
+    total = training + transient + outer
+    needed, version, own = _host_bytes_per_param(job, choice, state, resident)
     copy = job.params * own + step.kept_bytes
     checkpoint = job.params * version + copy
     # A stop may copy again while a checkpoint is written. Exchanges are kept for absent islands up
@@ -150,6 +165,7 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
     host = job.params * (needed + 8 * is_replicated) + offloaded
     return Fit(
         state=state,
+        bus_s=bus_s(job.params, node.gpus, room, resident) * (state != "host"),
         training_bytes=training,
         step_bytes=transient,
         outer_bytes=outer,
@@ -178,6 +194,14 @@ def _training_bytes(job: Job, node: Node, step: Step) -> tuple[float, float]:
     return each * trained + rest / among, offloaded
 
 
+def bus_s(params: float, gpus: int, room: Room, resident: float) -> float:
+    """Returns for how long a round of `Auto` occupies a node's bus, if that part of its state is
+    `resident`."""
+    paged = _CROSSING["paged" if room.vectors else "without room"]
+    each = resident * _CROSSING["resident"] + (1 - resident) * paged
+    return each * params / (_BUS_BYTES_PER_S * min(gpus, _BUSES))
+
+
 def _step_bytes(job: Job, node: Node, step: Step) -> float:
     """Returns the largest of three moments: the backward pass's start, its end, and the update."""
     layer = (job.params - job.outside_params) / job.layers
@@ -201,7 +225,9 @@ def _step_bytes(job: Job, node: Node, step: Step) -> float:
     return max(activations + gathered, trained * max(reduced, updated))
 
 
-def _host_bytes_per_param(job: Job, choice: MethodChoice, state: str) -> tuple[float, int, int]:
+def _host_bytes_per_param(
+    job: Job, choice: MethodChoice, state: str, resident: float
+) -> tuple[float, int, int]:
     """Returns the most of `Fit.host_bytes`, while a checkpoint is written and an island joins, and
     a checkpoint's shared and own part."""
     version = 4 if choice.method == "sparseloco" else 8
@@ -210,8 +236,10 @@ def _host_bytes_per_param(job: Job, choice: MethodChoice, state: str) -> tuple[f
     staging = 0.0
     if choice.method != "sparseloco":
         staging = (3 * wire_bytes(choice) or 8) * largest_share(job, choice)
-    moved = {"resident": 0, "paged": residual, "host": 2 * residual + 8 * bool(choice.overlap)}
+    moved = (
+        2 * residual + 8 * bool(choice.overlap) if state == "host" else residual * (1 - resident)
+    )
     # Memory holds the current and the next version, and one for slow readers. One
     # fragment's op may begin while the last round is still held.
     share = largest_share(job, choice)
-    return (3 + share * (share < 1)) * version + staging + moved[state], version, checkpoint
+    return (3 + share * (share < 1)) * version + staging + moved, version, checkpoint

@@ -5,7 +5,7 @@ Thread: any. Kernels run on the current stream.
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,6 +15,8 @@ from atoll.system.accelerator.launches import launch, programs_for
 from atoll.transport.state.manifest import CHUNK_BYTES, bytes_of, digest
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
 _SECRET = (
@@ -73,27 +75,38 @@ class Hasher:
         """Reads the next part, which is contiguous. All but the last consist of whole chunks."""
         import torch
 
-        raw = part.view(-1).view(torch.uint8)
-        while chunks := min(raw.numel() // CHUNK_BYTES, _BATCH_CHUNKS - self._summed):
-            words, raw = raw[: chunks * CHUNK_BYTES].view(torch.int64), raw[chunks * CHUNK_BYTES :]
-            sums, blocks = self._sums[self._summed * _SUM_WORDS :], chunks * kernels.BLOCKS
-            arguments = words, _constants(raw.device)[0], sums, blocks
-            launch(kernels.sum_blocks, blocks // _ROWS, raw.device, *arguments, rows=_ROWS)
-            self._summed += chunks
+        raw, size, at = part.view(-1).view(torch.uint8), part.nbytes, 0
+        while chunks := min((size - at) // CHUNK_BYTES, _BATCH_CHUNKS - self._summed):
+            words = raw[at : at + chunks * CHUNK_BYTES].view(torch.int64)
+            _sum(words, chunks, self._sums[self._summed * _SUM_WORDS :])
+            self._summed, at = self._summed + chunks, at + chunks * CHUNK_BYTES
             if self._summed in (_BATCH_CHUNKS, self._whole - self._folded):
                 out = self._out[16 * self._folded : 16 * self._whole].view(torch.int64)
                 _fold(self._sums, self._summed, out)
                 self._folded, self._summed = self._folded + self._summed, 0
-        if raw.numel():
-            self._out[16 * self._whole :].copy_(raw)
+        if at < size:
+            self._out[16 * self._whole :].copy_(raw[at:])
 
     def digests(self) -> tuple[str, ...]:
         """Returns the digests of all chunks."""
-        if not self._out.numel():
+        return self._parsed(self._out.cpu())
+
+    def read_later(self) -> Callable[[], tuple[str, ...]]:
+        """Queues the digests' copy. Call the result once the current stream has come that far."""
+        return partial(self._parsed, self._out.to("cpu", non_blocking=True))
+
+    def _parsed(self, out: torch.Tensor) -> tuple[str, ...]:
+        if not out.numel():
             return ()
-        data, end = bytes_of(self._out.cpu()), 16 * self._whole
+        data, end = bytes_of(out), 16 * self._whole
         digests = np.frombuffer(data[:end], "<u8").astype(">u8").tobytes().hex(" ", 16).split()
         return (*digests, digest(data[end:])) if len(data) > end else tuple(digests)
+
+
+def _sum(words: torch.Tensor, chunks: int, sums: torch.Tensor) -> None:
+    blocks, device = chunks * kernels.BLOCKS, words.device
+    arguments = words, _constants(device)[0], sums, blocks
+    launch(kernels.sum_blocks, blocks // _ROWS, device, *arguments, rows=_ROWS)
 
 
 def _fold(sums: torch.Tensor, chunks: int, out: torch.Tensor) -> None:

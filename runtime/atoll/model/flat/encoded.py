@@ -70,7 +70,40 @@ def divide(total: torch.Tensor, divisor: float) -> None:
         total.copy_(total.double().div_(divisor))
 
 
-def keep(values: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
+def add_where_changed(delta: torch.Tensor, e: torch.Tensor) -> None:
+    """Adds `e` to the numbers of `delta` that are not 0."""
+    if delta.is_cuda:
+        _on_accelerator("add_where_changed", delta, e)
+    else:
+        is_changed = delta.bool()
+        _keep(delta.add_(e), is_changed)
+
+
+def keep_at_zeros(e: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+    """Sets `e` to 0 wherever `values` is not."""
+    if e.is_cuda:
+        _on_accelerator("keep_at_zeros", values, e)
+        return e
+    return _keep(e, values.bool().logical_not_())
+
+
+def move_owed(total: torch.Tensor, e: torch.Tensor, weight: float) -> None:
+    """Adds weight * e to the numbers of `total` that are not 0, and sets `e` to 0 there."""
+    if total.is_cuda:
+        _on_accelerator("move_owed", total, e, weight)
+    else:
+        is_sent = total.bool()
+        total += _keep(e.clone(), is_sent).mul_(weight)
+        _keep(e, is_sent.logical_not_())
+
+
+def _on_accelerator(rule: str, x: torch.Tensor, e: torch.Tensor, weight: float = 1.0) -> None:
+    from atoll.system.accelerator import vectors
+
+    vectors.with_residual(rule, x, e, weight)
+
+
+def _keep(values: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
     """Sets `values` to 0 outside the mask. On a CPU, `masked_fill_` takes three times as long."""
     import torch
 

@@ -20,10 +20,24 @@ class VectorPool:
     def __init__(self, allocate: Callable[[], torch.Tensor]) -> None:
         self._allocate = allocate
         self._free: list[torch.Tensor] = []
+        self.allocated = 0
+
+    @property
+    def lent(self) -> int:
+        return self.allocated - len(self._free)
+
+    def trim(self, most: int) -> None:
+        """Frees unused vectors until at most so many are allocated."""
+        while self._free and self.allocated > most:
+            self._free.pop()
+            self.allocated -= 1
 
     def take(self, numel: int) -> torch.Tensor:
         """Returns a vector that is reused once this very tensor is dropped, whatever its views."""
-        whole = self._free.pop() if self._free else self._allocate()
+        if not self._free:
+            self._free.append(self._allocate())
+            self.allocated += 1
+        whole = self._free.pop()
         vector = whole[:numel]
         weakref.finalize(vector, self._free.append, whole)
         return vector

@@ -5,6 +5,7 @@ Thread: one at a time. With the host as the device, all copies happen at once.
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -18,9 +19,10 @@ the next. It is a multiple of a codec's block and of the 1 MiB that a digest cov
 _CACHED_CHUNK = 1 << 18
 
 
-def chunks(end: int, begin: int = 0, *, on_host: bool = False) -> list[slice]:
-    """Cuts the elements [begin, end) into chunks. Those `on_host` fit a processor's cache."""
-    size = _CACHED_CHUNK if on_host else CHUNK
+def chunks(end: int, begin: int = 0, *, on_host: bool = False, at_once: int = 1) -> list[slice]:
+    """Cuts the elements [begin, end) into runs of `at_once` chunks, or `on_host` into chunks that
+    fit a processor's cache."""
+    size = _CACHED_CHUNK if on_host else CHUNK * at_once
     return [slice(at, min(end, at + size)) for at in range(begin, end, size)]
 
 
@@ -57,6 +59,42 @@ class Bus:
             current = torch.cuda.current_stream(self._device)
             current.wait_stream(self._stream)
             current.synchronize()
+
+
+class Timer:
+    """Times the work on an accelerator's current stream from now to `stop`, without waiting."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._began_s = device, time.monotonic()
+        self._first = self._last = self._mark()
+
+    def stop(self) -> None:
+        self._last = self._mark()
+
+    @property
+    def is_done(self) -> bool:
+        return self._last is None or bool(self._last.query())
+
+    def seconds(self) -> float:
+        """Returns the accelerator's time, and waits for it if need be."""
+        if not self.is_done:
+            self._last.synchronize()
+        return float(self._first.elapsed_time(self._last)) / 1000
+
+    def behind_s(self) -> float:
+        """Returns how much later than the host the stream began, once the host has waited for
+        it."""
+        waited_s = time.monotonic() - self._began_s
+        return 0.0 if self._last is None else max(0.0, waited_s - self.seconds())
+
+    def _mark(self) -> Any:
+        import torch
+
+        if self._device.type != "cuda":
+            return None
+        event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event.record(torch.cuda.current_stream(self._device))
+        return event
 
 
 def read_later(small: Sequence[torch.Tensor]) -> Callable[[], list[Any]]:

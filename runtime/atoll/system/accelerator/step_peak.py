@@ -8,7 +8,7 @@ optimizer's step.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -19,9 +19,15 @@ class StepPeak:
     """Thread: the user's, and autograd's while the user's waits for it."""
 
     def __init__(
-        self, device: torch.device, parameters: Iterable[torch.Tensor], inner: object
+        self,
+        device: torch.device,
+        parameters: Iterable[torch.Tensor],
+        inner: object,
+        own_bytes: Callable[[], int] = int,
     ) -> None:
+        """`own_bytes` returns what the caller holds there, which does not count."""
         self._device, self._nbytes, self._is_open = device, 0, True
+        self._own_bytes, self._counter, self._owned = own_bytes, 0, 0
         leaves = [one for one in parameters if one.requires_grad and one.is_leaf]
         # The gradients of a model's two ends come first and last.
         self._hooks = [
@@ -35,8 +41,18 @@ class StepPeak:
         """Returns the peak so far, in bytes."""
         import torch
 
-        self._nbytes = max(self._nbytes, torch.cuda.max_memory_allocated(self._device))
+        counter, owned = torch.cuda.max_memory_allocated(self._device), self._own_bytes()
+        if counter != self._counter:
+            self._nbytes = max(self._nbytes, counter - max(owned, self._owned))
+        self._counter, self._owned = counter, owned
         return self._nbytes
+
+    def after_freeing(self) -> None:
+        """Resets torch's counter, which would hide that the steps grow into the freed memory."""
+        import torch
+
+        torch.cuda.reset_peak_memory_stats(self._device)
+        self.read()
 
     def close(self) -> None:
         self._is_open = False

@@ -140,6 +140,13 @@ def add_weighted(
     )
 
 
+def with_residual(rule: str, x: torch.Tensor, e: torch.Tensor, weight: float) -> None:
+    """Runs the function of `atoll.model.flat.encoded` that is named `rule`."""
+    arguments = x, e, float(weight), (numel := x.numel())
+    programs, fixed = programs_for(numel, _TILE), {"rule": kernels.RULES.index(rule), "tile": _TILE}
+    launch(kernels.with_residual, programs, x.device, *arguments, **fixed)
+
+
 def divide(total: torch.Tensor, divisor: float) -> None:
     """Divides in place, in 64 bits, and rounds once."""
     import torch

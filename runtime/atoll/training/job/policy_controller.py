@@ -66,9 +66,6 @@ class PolicyController(RoundController):
     def next_step_s(self) -> float:
         return self._stopwatch.next_step_s
 
-    def wait_for_device(self) -> None:
-        self._stopwatch.wait_for_device()
-
     def start_timing_step(self) -> None:
         self._stopwatch.resume()
 

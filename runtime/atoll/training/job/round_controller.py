@@ -221,9 +221,6 @@ class RoundController:
         """The time until an accelerator would end one more step, or 0 if unknown."""
         return 0.0
 
-    def wait_for_device(self) -> None:
-        """Called before the training loop stages or absorbs an op."""
-
     def start_timing_step(self) -> None:
         """Called just before the script goes on."""
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from atoll.control.progress.report import Timing
 from atoll.model import remote
+from atoll.system.accelerator.bus import Timer
 from atoll.training.island.vote import Topic
 
 if TYPE_CHECKING:
@@ -27,7 +28,9 @@ _MAX_MICROS = (1 << 32) - 1  # 71 minutes
 
 
 class Stopwatch:
-    """Measures the time that the script spends between two calls of `step()`."""
+    """Measures the time that the script spends between two calls of `step()`.
+
+    An accelerator times its steps itself, since the host runs ahead of it."""
 
     def __init__(
         self, session: MethodHost, vote: IslandVote, device: torch.device | None, fragments: int = 1
@@ -36,8 +39,9 @@ class Stopwatch:
         self._session, self._vote, self._device = session, vote, device
         self._served_bytes = 0
         self._steps_s: list[float] = []
-        self._resumed_s, self._may_be_busy = 0.0, False
-        self._step_end: torch.Event | None = None
+        self._resumed_s = self._copied_s = 0.0
+        self._timer: Timer | None = None  # of the running step, on an accelerator
+        self._queued: deque[tuple[Timer, float]] = deque()  # with an elastic island's copy time
         self._mean_step_s = 0.0  # of the last round
         self.next_step_s = 0.0
         """When a device would end one more step, as of `keep_up`; 0 if there is no device."""
@@ -56,45 +60,34 @@ class Stopwatch:
 
     def pause(self) -> None:
         """Ends a step, without waiting for the device."""
-        if self._resumed_s:  # The first step includes compilation.
-            self._steps_s.append(time.monotonic() - remote.copy_s() - self._resumed_s)
-        self._may_be_busy = self._device is not None and self._device.type == "cuda"
+        copy_s, timer, self._timer = remote.copy_s() - self._copied_s, self._timer, None
+        if timer is not None:
+            timer.stop()
+            self._queued.append((timer, copy_s))
+        elif self._resumed_s:  # The first step includes compilation.
+            self._steps_s.append(time.monotonic() - copy_s - self._resumed_s)
 
     def keep_up(self) -> None:
         """Keeps the host from running more than a step ahead. A device that it has to wait for
         still has a whole step queued, so this costs no time."""
-        if self._may_be_busy:
-            import torch
-
-            stream = torch.cuda.current_stream(self._device)
-            self.next_step_s = self._mean_step_s * (1 if stream.query() else 2)
-            before, self._step_end = self._step_end, stream.record_event()
-            if before is not None and not before.query():
-                self._wait(before.synchronize)
-
-    def wait_for_device(self) -> None:
-        """Counts the kernels that are still queued for the steps, and not for an exchange. They may
-        be those of several steps, which leaves the mean of a round right."""
-        if self._may_be_busy:
-            import torch
-
-            self._may_be_busy, self.next_step_s = False, self._mean_step_s
-            self._wait(torch.cuda.current_stream(self._device).synchronize)
-
-    def _wait(self, synchronize: Callable[[], None]) -> None:
-        began_s = time.monotonic()
-        synchronize()
-        if self._steps_s:
-            self._steps_s[-1] += (waited_s := time.monotonic() - began_s)
-            self._resumed_s += waited_s  # A loader may end a round inside the next step.
+        if self._queued:
+            self._read(at_least=len(self._steps_s) + len(self._queued) - 1)
+            self.next_step_s = self._mean_step_s * (1 + len(self._queued))
 
     def resume(self) -> None:
-        if not self._resumed_s:  # What the first step has queued does not count either.
-            self.wait_for_device()
-        self._resumed_s = time.monotonic() - remote.copy_s()
+        self._resumed_s, self._copied_s = time.monotonic(), remote.copy_s()
+        if self._device is not None and self._device.type == "cuda":
+            self._timer = Timer(self._device)
+
+    def _read(self, *, at_least: int) -> None:
+        """Takes the times of the steps that have ended, and waits until it has so many."""
+        while self._queued and (len(self._steps_s) < at_least or self._queued[0][0].is_done):
+            timer, copy_s = self._queued.popleft()
+            self._steps_s.append(max(0.0, timer.seconds() - copy_s))
 
     def take(self) -> Timing:
         """Returns the times of the island's slowest processes. All of them must call it."""
+        self._read(at_least=1)
         step_s, self._steps_s = statistics.fmean(self._steps_s or [0.0]), []
         self._mean_step_s = step_s or self._mean_step_s
         step, exchange = (min(_MAX_MICROS, int(s * 1e6)) for s in (step_s, self._exchange_s))

@@ -38,9 +38,6 @@ if TYPE_CHECKING:
     Read = Callable[[slice], torch.Tensor]
     """Returns up to a chunk of a vector, on the accelerator."""
 
-_SMALL = 1 << 16
-"""On the host, a pass over fewer elements takes less time than its call."""
-
 
 class Summed(NamedTuple):
     """The elements that a member sums in an op, and its share of the op's weight."""
@@ -89,7 +86,8 @@ class AcceleratorMean:
         self._on_host: list[torch.Tensor] = []
         self._fronts: list[torch.Tensor] = []  # the same, with room for exact numbers in front
         self._uploads: dict[int, Callable[[], None]] = {}  # by their chunk's first element
-        self._epoch, self._weight = -1, 0.0
+        self._epoch, self._weight, self._at_once = -1, 0.0, 1
+        self._has_ended_puts = False
         self._pieces: list[Piece] = []  # what this member summed for the last result
 
     def mean(
@@ -119,11 +117,11 @@ class AcceleratorMean:
         outcome = self.reduce(own.__getitem__, own.numel(), weight=weight, note=note, memo=memo)
         for chunk in chunks(own.numel()):
             self.read(chunk, total[chunk], own.__getitem__)
-        self._bus.drain()  # The caller may drop the pinned buffers next.
+        self.drain()  # The caller may drop the pinned buffers next.
         return outcome
 
     def select(self, fragment: int) -> None:
-        self.fragment = fragment
+        self.fragment, self._has_ended_puts = fragment, False
 
     def lead_by(self, factor: float) -> None:
         self.lead = factor
@@ -135,13 +133,14 @@ class AcceleratorMean:
     def use_residual(self, read: Read | None) -> None:
         self.residual = read
 
-    def open(self, device: torch.device) -> None:
-        """Begins an op. The first call allocates the buffers."""
+    def open(self, device: torch.device, at_once: int = 1) -> None:
+        """Begins an op that works on so many chunks `at_once`. The first call allocates the
+        buffers."""
         import torch
 
         while self._uploads:  # of a result that was not read
             self._uploads.popitem()[1]()
-        self.summed = Summed()
+        self.summed, self._at_once = Summed(), at_once
         if self._on_host:
             return
         size, pin = self._wire(slice(0, self._numel)).stop, device.type == "cuda"
@@ -172,16 +171,32 @@ class AcceleratorMean:
         else:
             sent[part].copy_(values, non_blocking=True)
 
+    def end_puts(self, weight: float) -> None:
+        """Starts to send the exact numbers, too. If the caller does that, it must `drain` before
+        `reduce`."""
+        if (exact := self._exact_now) is not None and weight > 0:
+            self._exact_part(0)[: exact.count].copy_(exact.own, non_blocking=True)
+        self._has_ended_puts = True
+
+    def drain(self) -> None:
+        """Blocks until the copies and the current stream's work have ended."""
+        self._bus.drain()
+
     def reduce(
         self, own: Read, numel: int, *, weight: float, note: int, memo: bytes
     ) -> _core.Outcome:
         """Runs the op on the chunks that were `put`, which `own` returns again, until it
         commits."""
         sent, self.received, *_ = (x[self._wire(slice(0, numel))] for x in self._on_host)
-        if (exact := self._exact_now) is not None and weight > 0:
-            self._exact_part(0)[: exact.count].copy_(exact.own, non_blocking=True)
-        self._bus.drain()
-        self._uploads, self._weight = {}, weight
+        if not self._has_ended_puts:
+            self.end_puts(weight)
+            self.drain()
+        self._uploads, self._weight, self._has_ended_puts, exact = (
+            {},
+            weight,
+            False,
+            self._exact_now,
+        )
         if not self.is_encoded:
             return self._in_core(sent, self.received, weight=weight, note=note, memo=memo)
         if exact is not None and weight > 0:
@@ -208,12 +223,15 @@ class AcceleratorMean:
         # This member's sums are still on the accelerator. After a new view some may be void.
         begin, end, _ = self.summed if outcome.epoch == self._epoch else Summed()
         self._epoch = outcome.epoch
-        for chunk in chunks(numel):
-            if not (self.is_own or begin <= chunk.start <= chunk.stop <= end):
-                part = self._wire(chunk)
-                self._uploads[chunk.start] = self._bus.copy(
-                    self.received[part], self._scratch[part]
-                )
+        for chunk in () if self.is_own else chunks(numel, at_once=self._at_once):
+            for span in (
+                slice(chunk.start, min(begin, chunk.stop)),
+                slice(max(end, chunk.start), chunk.stop),
+            ):
+                if span.start < span.stop:  # The last copy ends last.
+                    part = self._wire(span)
+                    copied = self._bus.copy(self.received[part], self._scratch[part])
+                    self._uploads[chunk.start] = copied
         return outcome
 
     def read(self, chunk: slice, out: torch.Tensor, own: Read) -> None:
@@ -246,9 +264,7 @@ class AcceleratorMean:
         `read`, for an op in which this member had a weight. What waits of the chunk's
         `residual` is added, which uses that up.
         """
-        waiting = (
-            None if self.residual is None else encoded.keep(residual, own.bool().logical_not_())
-        )
+        waiting = None if self.residual is None else encoded.keep_at_zeros(residual, own)
         if self.is_own or not self.is_encoded:
             return own.zero_() if waiting is None else own.copy_(waiting)
         at, weight = chunk.start, self._weight
@@ -259,8 +275,10 @@ class AcceleratorMean:
         def subtract_sent(span: slice) -> None:
             if span.start < span.stop:
                 sent = self._on_host[0][self._wire(span)].to(own.device, non_blocking=True)
-                encoded.decode(self.codec, sent, values(span).mul_(-weight), accumulate=True)
-                values(span).mul_(-1 / weight)
+                encoded.decode(
+                    self.codec, sent, part := values(span).mul_(-weight), accumulate=True
+                )
+                part.mul_(-1 / weight)
 
         for piece in sorted(self._pieces, key=lambda one: one.begin):
             span = slice(max(piece.begin, chunk.start), min(piece.end, chunk.stop))
@@ -296,12 +314,13 @@ class AcceleratorMean:
         if self.rounds_alone or not piece.is_sole_member:
             whole = self.received[self._wire(slice(piece.begin, piece.end))]
             room = whole if piece.is_sole_member else piece.room
-            for chunk in chunks(piece.end, piece.begin, on_host=not self._scratch.is_cuda):
+            on_host = not self._scratch.is_cuda
+            for chunk in chunks(piece.end, piece.begin, on_host=on_host, at_once=self._at_once):
                 bytes_ = self._scratch[self._wire(chunk)]
                 waiting = None if self.residual is None else self.residual(chunk)
                 values = own(chunk) if self._weight > 0 else None
                 if waiting is not None and values is not None:
-                    encoded.keep(waiting, values.bool().logical_not_())
+                    encoded.keep_at_zeros(waiting, values)
                 mean = self._unrounded_mean(piece, chunk, values, waiting)
                 encoded.encode(self.codec, mean, bytes_, ternary=self._ternary)
                 del mean, values, waiting
@@ -360,12 +379,7 @@ class AcceleratorMean:
         if not piece.contributions:
             sums.zero_()
         if waiting is not None:
-            # An eighth at a time keeps the temporaries small.
-            parts = 1 if sums.is_cpu and len(sums) <= _SMALL else 8
-            for total, owed in zip(sums.chunk(parts), waiting.chunk(parts), strict=True):
-                is_sent = total.bool()
-                total += encoded.keep(owed.clone(), is_sent).mul_(self._weight)
-                encoded.keep(owed, is_sent.logical_not_())
+            encoded.move_owed(sums, waiting, self._weight)
         _divide(sums, piece.total_weight)
         return sums
 

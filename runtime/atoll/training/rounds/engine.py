@@ -194,7 +194,6 @@ class Rounds:
         Args:
             anchor: The state that the model started from. Defaults to the current state.
         """
-        self.controller.wait_for_device()
         self.script.before_stage()
         staged = self.ops.blank()
         closes_round = closes(staged.index, self.fragments)
@@ -260,7 +259,8 @@ class Rounds:
             exchanged.sound &= self.checks.integrity.is_momentum_intact(staged, current)
         self.exchange.after_outer_step(staged, exchanged)
         exchanged.replay_s = replays.replay_s()
-        exchanged.seconds = time.monotonic() - began_s
+        behind_s = 0.0 if staged.chunks is None else staged.chunks.behind_s
+        exchanged.seconds = time.monotonic() - began_s - behind_s
         return exchanged
 
     def absorb(self, *, mid_step: bool = False, final: bool = True) -> Exchanged:
@@ -271,10 +271,9 @@ class Rounds:
             final: False if the caller will change the state again. The caller must then publish it
                 and reset the model.
         """
-        if not mid_step:
-            self.controller.wait_for_device()
-        shared, merge, began_s = self.shared, self.schedule.merge, time.monotonic()
+        shared, merge = self.shared, self.schedule.merge
         with self.ops.oldest() as op:
+            began_s = time.monotonic()
             staged, exchanged = op.staged, op.flight.result()
 
         # The shared state takes the result, and counts the round if this op closes one.
@@ -441,6 +440,7 @@ class Rounds:
         self._is_released = True
         self.accounting.commands.rate.release()
         self.checks.outliers.close()
+        self.script.release()
 
     # --- the rest of a schedule's `Controls`, and views of the parts ------------------------------
 

@@ -160,7 +160,7 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     def delta_buffer(self, fragment: int, spare: StateBuffer) -> torch.Tensor:
         """Returns fp32 [numel] to hold Delta. It reuses the spare momentum if there is one."""
         if self.shared.residence is not None:
-            return spare.theta[:0]
+            return spare.home["theta"][:0]
         if "momentum" in spare.tensors:
             return spare.momentum
         free = self._free[fragment]

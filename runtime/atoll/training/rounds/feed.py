@@ -1,6 +1,6 @@
 """A method as its session sees it: the data loaders' and the reports' side of the rounds.
 
-Thread: the user's. The heartbeat's thread reads `steps_taken`.
+Thread: the user's. The heartbeat's thread reads `steps_taken`, and calls `on_sample`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ class Feed:
         self.around_step, self.finish_or_halt = end.around_step, end.finish_or_halt
         self.count_targets = rounds.accounting.targets.count
         self.begin_share, self.release = rounds.begin_share, rounds.release
+        self.on_sample = rounds.server.serve_if_asked
 
     # --- opening the data -------------------------------------------------------------------------
 
@@ -90,6 +91,7 @@ class Feed:
         rounds = self._rounds
         rounds.schedule.on_training()
         rounds.tally.drew(samples, tokens)
+        rounds.script.before_batch(tokens)
         rounds.session.progress.count_tokens(tokens)
         if rounds.script.loop.loop_checks is not None:
             rounds.script.loop.loop_checks.drew(rounds.turn, samples, tokens)

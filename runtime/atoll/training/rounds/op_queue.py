@@ -79,12 +79,11 @@ class OpQueue:
         buffer = shared.state.acquire(fragment)
         delta = self._exchange.delta_buffer(fragment, buffer)
         plan = shared.progress_state.plan_of(round_of(self.launched, shared.fragments))
-        residence, current = shared.residence, shared.state.current
         return Staged(
             index=self.launched,
             fragment=fragment,
             delta=delta,
-            chunks=None if residence is None else ChunkedOp(residence, current, fragment),
+            chunks=None if shared.residence is None else ChunkedOp(shared.residence, fragment),
             buffer=buffer,
             late=late,
             changed=self._exchange.op_settings(plan.changed),
@@ -119,6 +118,8 @@ class OpQueue:
         op.staged.is_oldest.set()
         if waits := not op.flight.done():
             self.right_of_way.give_up()
+            if self.thread is not None:
+                self.stream.wait_for_steps(unless=op.flight.done)
             session.report(phase="exchanging")
         try:
             yield op

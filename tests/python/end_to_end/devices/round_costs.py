@@ -18,6 +18,7 @@ from atoll.methods.planning.node import auto_choice
 from atoll.model.flat import device_digests as digests
 from atoll.system.accelerator import bus
 from atoll.training.rounds.chunks import sample
+from atoll.training.rounds.chunks.room import Room
 from atoll.training.rounds.outliers import norms
 
 sys.path += [str(Path(__file__).parents[2] / name) for name in ("", "control/rpc", "methods")]
@@ -31,20 +32,22 @@ def choice(method, codec, **options):
     return planned.MethodChoice(method=method, codec=codec, every=8, fragment_layers=4, **options)
 
 
-def auto(fragments, every, delay):
+def auto(fragments, every, delay, state="resident"):
     options = {"fragments": fragments, "sync_every": every, "delay_steps": delay}
-    return "Auto", options, replace(auto_choice(fragments), every=every, overlap=delay), "paged"
+    return "Auto", options, replace(auto_choice(fragments), every=every, overlap=delay), state
 
 
 LATE = {"delay_steps": 1}
 CASES = {
     "int8": ("DiLoCo", {"codec": "int8"}, choice("diloco", "int8"), "resident"),
     "fp32": ("DiLoCo", {}, choice("diloco", "fp32"), "resident"),
-    "streaming": ("StreamingDiLoCo", LATE, choice("streaming", "fp4", overlap=1), "paged"),
+    "streaming": ("StreamingDiLoCo", LATE, choice("streaming", "fp4", overlap=1), "resident"),
     "auto": ("Auto", LATE, auto_choice(1), "resident"),
     "auto, paged": ("Auto", LATE, auto_choice(1), "paged"),
     "auto, fragments": auto(4, 8, 2),
-    "auto, strips": auto(16, 4, 1),
+    "auto, strips": auto(16, 12, 2),
+    "auto, strips, paged": auto(16, 12, 2, "paged by fragment"),
+    "auto, strips, no room": auto(16, 4, 1, "paged"),
     "sparse": ("SparseLoCo", {}, choice("sparseloco", "sparse"), "resident"),
     "sparse, late": ("SparseLoCo", LATE, choice("sparseloco", "sparse", overlap=1), "resident"),
 }
@@ -64,15 +67,16 @@ class Pair(Job):
         with atoll.join(settings) as session:
             outer = self._make(session, model, inner, outer_device=device)
             outer.rounds.checks.integrity.parity._every = 0
-            # These two checks end in the first rounds of a loop that trains.
+            # These checks end in the first rounds of a loop that trains.
             outer.rounds.script.loop.loop_checks.calls._has_learned = True
             outer.rounds.script.constraints._drift = None
+            outer.rounds.script.copies._undo_check._writes_left = 0
             while outer.round < ROUNDS:
                 outer.step()
                 if outer.just_synced and device == "cuda":
                     if thread := outer.rounds.ops.thread:  # Its ops count in this round.
                         thread.start(lambda: None).result()
-                    outer.rounds.shared.state.write_back()()
+                    outer.rounds.shared.state.wait_for_write_backs()
                     island.rounds[outer.round] = torch.cuda.stand_in.counts.copy()
             outer.finish()
 
@@ -81,21 +85,30 @@ def costs(kind, options, plan, state):
     stand_in, numel = torch.cuda.stand_in, CHUNKS * bus.CHUNK
     gc.collect()
     stand_in.user = user = object()
-    torch.cuda.mem_get_info = lambda _: (1 if state == "paged" else 1 << 40, 0)
+    job = planned.Job(params=numel, layers=LAYERS)
+    predicted = planned.outer_bytes(plan, job, state)
+    if state == "paged by fragment":
+        needs = planned.needs_of(plan, job)
+        predicted = needs.bytes_of(Room(vectors=needs.ops))
+    total = {"resident": 1 << 40, "paged": 1}.get(state, 1.15 * predicted)
+    torch.cuda.mem_get_info = lambda _: (total, 0)
 
     def make(*arguments, **where):
         return getattr(atoll, kind)(*arguments, **{"sync_every": 8} | options, **where)
 
-    with Pair(make, rounds=None, founders=2) as job:
-        job.wait()
-    counts = job.islands[1].rounds[ROUNDS] - job.islands[1].rounds[ROUNDS - 1]
+    with Pair(make, rounds=None, founders=2) as pair:
+        pair.wait()
+    counts = pair.islands[1].rounds[ROUNDS] - pair.islands[1].rounds[ROUNDS - 1]
     crossed = {way: counts.pop(way, 0) / numel for way in ("up", "down", "down in the background")}
-    waits, _ = counts.pop("waits"), counts.pop("waits in the background", 0)
-    predicted = planned.outer_bytes(plan, planned.Job(params=numel, layers=LAYERS), state)
+    waits, exchange = counts.pop("waits"), counts.pop("waits of the exchange", 0)
+    calls = counts.pop("calls") + counts.pop("calls in the background", 0)
+    counts.pop("waits in the background", 0)
     return crossed | {
         "device": stand_in.peak[user] / numel - 4,
         "predicted": predicted / numel,
-        "waits": waits,
+        "waits of the loop": waits - exchange,
+        "waits of the exchange": exchange,
+        "calls": calls,
         "launches": counts.total(),
         "passes": {name: count / CHUNKS for name, count in counts.items()},
     }

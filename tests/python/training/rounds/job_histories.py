@@ -399,7 +399,7 @@ class Job(Mishaps):
             time.sleep(STEP_S / 2)
 
 
-def _small_chunks(end: int, begin: int = 0, *, on_host: bool = False) -> list[slice]:
+def _small_chunks(end: int, begin: int = 0, *, on_host: bool = False, **_) -> list[slice]:
     """A wide model's pieces are summed in several chunks, as a real one's are."""
     size = 1 << 14 if on_host else end
     return [slice(at, min(end, at + size)) for at in range(begin, end, size or 1)]

@@ -5,6 +5,7 @@ Without an accelerator, host memory takes its place.
 
 import json
 import math
+import random
 import threading
 
 import pytest
@@ -13,9 +14,10 @@ import torch
 from churn import Model, method, run_job
 
 import atoll
+from atoll.storage.checkpoint.write import PARAMETERS
 from atoll.system.accelerator import bus
 from atoll.training.rounds.chunks import sample
-from atoll.training.rounds.script import device_room
+from atoll.training.rounds.chunks.room import Needs, Room
 from atoll.training.rounds.state import state_buffer
 
 pytestmark = pytest.mark.processes
@@ -32,10 +34,11 @@ def small_chunks(monkeypatch):
     )
 
 
-@pytest.fixture(params=["resident", "paged"])
+@pytest.fixture(params=["resident", "paged", "without room"])
 def is_resident(request, monkeypatch):
-    if request.param == "paged":
-        monkeypatch.setattr(device_room, "_TELLING_STEP", 0)
+    if request.param != "resident":
+        room = Room(vectors=int(request.param == "paged"))
+        monkeypatch.setattr(Needs, "room_in", lambda *_: room)
     return request.param == "resident"
 
 
@@ -95,7 +98,7 @@ def tensors_of(island):
 def test_several_chunks(options, founders, is_resident):
     job = both_ways("DiLoCo", options, founders, model=mixed_model)
     rounds = job.islands[0].method.rounds
-    assert bool(rounds.shared.residence.vectors) == is_resident
+    assert bool(rounds.shared.residence.room.resident) == is_resident
     assert rounds.checks.outliers.agreement > 0.5
 
 
@@ -104,6 +107,67 @@ def test_several_chunks(options, founders, is_resident):
 def test_several_of_autos_fragments_in_flight(delay_steps):
     options = {"fragments": 6, "delay_steps": delay_steps, "codec": "two_bit", "inner_gain": 1}
     both_ways("Auto", options, model=mixed_model)
+
+
+@pytest.mark.sampled("0")
+@pytest.mark.parametrize("seed", range(6))
+def test_no_bit_depends_on_the_room_however_it_changes(seed, monkeypatch):
+    def fit(watch):
+        watch._take(Room(vectors=draw(0, 30), resident=draw(0, 6), older=draw(0, 2)))
+
+    draw = random.Random(seed).randint
+    monkeypatch.setattr("atoll.training.rounds.script.device_room._ForChunks._fit", fit)
+    options = {"fragments": 6, "delay_steps": 2 - seed % 3, "codec": "two_bit", "inner_gain": 1}
+    both_ways("Auto", options, model=mixed_model)
+
+
+def resident_job(on_step, **more):
+    make = method("Auto", sync_every=4, fragments=4, delay_steps=1, outer_device=DEVICE)
+    job = run_job(make, rounds=7, founders=2, on_step=on_step, model=mixed_model, **more)
+    assert not job.unequal()
+    return job
+
+
+def test_a_resident_state_reaches_the_host_only_for_a_joiner(monkeypatch):
+    copies, copy = [], state_buffer._copy
+    monkeypatch.setattr(state_buffer, "_copy", lambda *x: copies.append(copy(*x)))
+
+    def on_step(job, island, round_, step):
+        if (island.name, round_, step) == ("a", 4, 1):
+            assert not copies
+            assert island.method.choice.endswith(f"outer state on {DEVICE}")
+            job.join_now(island)
+
+    assert len(resident_job(on_step).islands) == 3
+    assert copies
+
+
+def test_a_corrupt_member_heals_from_states_that_only_the_accelerators_hold():
+    def on_step(job, island, round_, step):
+        if (island.name, round_, step) == ("b", 3, 2):
+            island.method.rounds.shared.state.current[0].on_device["momentum"][7] += 1
+
+    assert resident_job(on_step).islands[1].healed
+
+
+@pytest.mark.parametrize("older", [0, 5])
+def test_a_held_round_can_be_stored_after_its_fragments_were_replaced(older, monkeypatch):
+    monkeypatch.setattr(Needs, "room_in", lambda needs, _: needs.room_for(4, older))
+    held = {}
+
+    def on_step(job, island, round_, step):
+        if island.name == "a" and (round_, step) == (3, 1):
+            current = island.method.rounds.shared.state.current
+            assert all(one.is_ahead for one in current)
+            held["theta"] = torch.cat([one.on_device["theta"].cpu() for one in current])
+            held["snapshot"] = island.method.saved.shared_snapshot()
+        if island.name == "a" and (round_, step) == (6, 1):
+            assert len(island.method.rounds.shared.state._older) >= 4 * bool(older)
+            held["snapshot"].ready()
+
+    resident_job(on_step)
+    stored = held["snapshot"].groups[PARAMETERS].values()
+    assert torch.cat([one.flatten() for one in stored]).equal(held["theta"])
 
 
 @pytest.mark.full
@@ -143,7 +207,8 @@ def test_a_round_does_not_wait_for_its_write_back_but_its_checkpoint_does(monkey
             while not outer.round:
                 model.embedding.weight.data += 1
                 outer.step()
-            assert free.is_set() or not outer.rounds.shared.state.current[0].write_back.done()
+            current = outer.rounds.shared.state.current[0]
+            assert free.is_set() or current.is_ahead or not current.write_back.done()
             free.set()
     assert torch.equal(*(model.embedding.weight for model in models))
 

@@ -4,31 +4,30 @@
     reduce      the message again, for the elements that this member sums
     step        e = e + Delta - message;  decode the mean;  theta, momentum = Nesterov(mean)
 
-A *resident* state stays on the accelerator and is stepped in place. If the step is discarded, the
-old version is still at its home. Otherwise the state is *paged*: each chunk comes from the host and
-goes back there. If the host is the device, it is always paged, in chunks that fit a cache.
+The step writes the next version beside the current one, in the vectors that `residence` lends it.
+What is not on the accelerator comes from the host chunk by chunk, and goes back there. If the host
+is the device, it lends none, and the chunks fit a cache.
 
-Thread: `stage`, `keep_model` and `launch` belong to the engine's caller, the rest to the exchange.
+Thread: `stage`, `model_copy` and `launch` belong to the engine's caller, the rest to the exchange.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from atoll.model.flat import passes
 from atoll.system.accelerator import host_memory
-from atoll.system.accelerator.bus import chunks
+from atoll.system.accelerator.bus import Timer, chunks
+from atoll.training.rounds.chunks.room import CHUNKS_AT_ONCE
 from atoll.training.rounds.chunks.sample import sample_of
 from atoll.training.rounds.chunks.sweep import Sweep
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     import torch
 
     from atoll import _core
     from atoll.model.flat.model_values import ModelValues
+    from atoll.training.rounds.chunks.residence import Residence
     from atoll.training.rounds.device_mean import AcceleratorMean, Summed
     from atoll.training.rounds.state.state_buffer import StateBuffer, Vectors
 
@@ -42,7 +41,6 @@ class Feedback(Protocol):
     covers_mean: bool
     keeps_unchanged: bool
 
-    def move_to(self, device: torch.device) -> None: ...
     def note_summed(self, summed: Summed) -> None: ...
     def factors(self, span: slice, now: Summed) -> list[tuple[slice, float]]: ...
     def feed(self, delta: torch.Tensor, e: torch.Tensor, weight: float) -> None: ...
@@ -56,72 +54,44 @@ class Feedback(Protocol):
     ) -> torch.Tensor: ...
 
 
-@dataclass(slots=True, eq=False)
-class Residence:
-    """The accelerator's copy of a state with one fragment, once `is_allowed` is set."""
-
-    device: torch.device | None
-    """None for the host."""
-    is_allowed: bool = False
-    vectors: Vectors = field(default_factory=dict)
-    holder: StateBuffer | None = None
-    """The version that was last computed in `vectors`."""
-
-    def allow(self, fits: bool) -> None:
-        self.is_allowed = fits
-
-    def load(self, buffer: StateBuffer) -> Vectors:
-        import torch
-
-        if self.holder is not None:
-            self.holder.wait()
-        for kind, home in buffer.host.items():
-            if kind not in self.vectors:
-                self.vectors[kind] = torch.empty(home.shape, dtype=home.dtype, device=self.device)
-            self.vectors[kind].copy_(home)
-        return self.vectors
-
-
 class ChunkedOp:
     """Holds what one op needs on its device. Its methods are called in their order here."""
 
     square = 0.0
     """Delta's squared norm, as of `measure`."""
+    behind_s = 0.0
+    """How long `measure` has waited for steps that the accelerator had yet to compute."""
     products = (0.0, 0.0)
     """`norms.products` of samples of Delta and the mean, as of `step`."""
 
-    def __init__(self, residence: Residence, state: Sequence[StateBuffer], fragment: int) -> None:
-        """Frees the paged thetas in `state`, the current buffers, whose merges are over."""
-        import torch
-
-        for buffer in state:
-            if buffer.on_device and buffer.on_device is not residence.vectors:
-                buffer.leave_device()
-        self._residence, self._device = residence, residence.device or torch.device("cpu")
-        self._numel = numel = state[fragment].home["theta"].numel()
-        self._chunks = chunks(numel, on_host=self._device.type == "cpu")
+    def __init__(self, residence: Residence, fragment: int) -> None:
+        residence.tidy()
+        self._residence, self._device, self._fragment = residence, residence.device, fragment
         self._samples: list[torch.Tensor] = []
         self._model: ModelValues | None = None
         self._feedback: Feedback | None = None
-        self._is_model_kept = self._has_stepped = False
-        self._vectors: Vectors = {}
+        self._held: dict[StateBuffer, Vectors] = {}  # They may give way while the op runs.
+        self._out: Vectors = {}
+        self._e: torch.Tensor | None = None  # the whole residual, on the device if there is room
         self._copied: torch.Tensor | None = None
-        self._again = Sweep(numel)  # for Deltas that are computed a second time
 
     def stage(self, model: ModelValues, anchor: StateBuffer) -> None:
         """Defines Delta as anchor.theta - model."""
-        self._model, self._anchor = model, anchor
+        self._model, self._anchor, self._held[anchor] = model, anchor, anchor.on_device
 
-    def keep_model(self) -> torch.Tensor | None:
-        """Returns the staged copy of the model, if there is one, and promises not to change it."""
-        self._is_model_kept = True
+    def model_copy(self) -> torch.Tensor | None:
+        """Returns the staged copy of the model, if there is one. The op does not change it."""
         return None if self._model is None else self._model.copy
 
     def launch(self, current: StateBuffer) -> None:
-        """Takes the accelerator's vectors from the state, whose write-back must have begun."""
-        self._current, self._is_resident = current, self._residence.is_allowed
-        if (vectors := current.leave_device()) is self._residence.vectors:
-            self._vectors = vectors
+        """Takes the version that the step will read, and the vectors that it will write."""
+        self._current, self._held[current] = current, current.on_device
+        self._out = self._residence.begin(self._fragment)
+        self._numel = current.home["theta"].numel()
+        self._at_once = CHUNKS_AT_ONCE if self._out else 1
+        on_host = self._device.type == "cpu"
+        self._chunks = chunks(self._numel, on_host=on_host, at_once=self._at_once)
+        self._again = Sweep(self._numel)  # for Deltas that are computed a second time
 
     def measure(
         self, mean: AcceleratorMean, feedback: Feedback | None, weight: float
@@ -130,22 +100,29 @@ class ChunkedOp:
         import torch
 
         self._mean, self._feedback, self._weight = mean, feedback, weight
-        mean.open(self._device)
+        timer = Timer(self._device)
+        mean.open(self._device, self._at_once)
+        if self._out and not self._held[self._current]:  # The step then works in place.
+            theta = self._out["theta"].copy_(self._current.host["theta"], non_blocking=True)
+            self._held[self._current] = {"theta": theta}
         if self._model is None:
             return passes.DeltaInfo()
-        if feedback is not None and self._is_resident:
-            feedback.move_to(self._device)
+        if feedback is not None:
+            self._e = feedback.e.to(self._device, non_blocking=True) if self._out else feedback.e
         sweep, norms = Sweep(self._numel), []
         for chunk in self._chunks:
             sweep.hash("theta", theta := self._read(self._anchor, "theta", chunk))
             delta = sweep.delta(theta, self._model, chunk)
             del theta
-            norms.append(torch.linalg.vector_norm(delta))
+            norms.append(torch.linalg.vector_norm(delta).to("cpu", non_blocking=True))
             self._samples.append(sample_of(delta, chunk.start, self._numel))
             if weight > 0:
                 mean.put(chunk, self._fed(delta, chunk), weight)
             del delta
-        is_finite, digests = sweep.end()
+        mean.end_puts(weight)
+        timer.stop()
+        is_finite, digests = sweep.end(mean.drain)
+        self.behind_s = timer.behind_s()
         self.square = float(torch.stack(norms).square().double().sum()) if norms else 0.0
         return passes.DeltaInfo(finite=is_finite, theta=digests["theta"])
 
@@ -154,14 +131,14 @@ class ChunkedOp:
         sweep = Sweep(self._numel)
         for chunk in self._chunks:
             sweep.hash("theta", self._read(self._current, "theta", chunk))
-        return sweep.end()[1]["theta"]
+        return sweep.end(self._mean.drain)[1]["theta"]
 
     def reduce(self, *, weight: float, note: int, memo: bytes) -> _core.Outcome:
         """Runs the all-reduce, with the weight of `measure` or with 0."""
         feedback = self._feedback = self._feedback if weight > 0 else None
         waits = feedback is not None and feedback.covers_mean and feedback.keeps_unchanged
         self._mean.use_residual(self._copy_residual if waits else None)
-        self._mean.open(self._device)
+        self._mean.open(self._device, self._at_once)
         return self._mean.reduce(self._message, self._numel, weight=weight, note=note, memo=memo)
 
     def mean_on_host(self) -> torch.Tensor:
@@ -183,62 +160,46 @@ class ChunkedOp:
 
         from atoll.training.rounds.outliers import norms
 
-        self._current.wait()  # The old version must be at home before it is overwritten.
-        sweep, samples, self._has_stepped = Sweep(self._numel), [], True
-        # A paged theta replaces the model's copy, so that the merge need not wait for the bus.
-        is_spent = not (self._is_model_kept or self._is_resident)
-        spent = self._model.copy if self._model is not None and is_spent else None
+        sweep, samples = Sweep(self._numel), []
         for chunk in self._chunks:
             mean = self._mean_of(chunk)
             if self._samples:
                 samples.append(sample_of(mean, chunk.start, self._numel))
             self._settle(chunk)
-            state = {kind: self._read(self._current, kind, chunk, copy=True) for kind in out.home}
-            if "momentum" in state:
-                sweep.hash(_BEFORE, state["momentum"])
-            sweep.step(
-                state["theta"],
-                state.get("momentum"),
-                mean,
-                eta=eta,
-                mu=mu,
-                holds_at_zero=holds_at_zero,
-            )
+            old = {
+                kind: self._read(self._current, kind, chunk, copy=kind not in self._out)
+                for kind in out.home
+            }
+            new = old | {kind: vector[chunk] for kind, vector in self._out.items()}
+            if "momentum" in old:
+                sweep.hash(_BEFORE, old["momentum"])
+            sweep.step(old, mean, new, eta=eta, mu=mu, holds_at_zero=holds_at_zero)
             for kind, home in out.home.items():
-                sweep.hash(kind, state[kind])
-                if not self._is_resident:
-                    home[chunk].copy_(state[kind], non_blocking=True)
-            if spent is not None:
-                spent[chunk].copy_(state["theta"])
-            del mean, state
-        is_finite, digests = sweep.end()
+                sweep.hash(kind, new[kind])
+                if len(self._out) < len(out.home):
+                    home[chunk].copy_(new[kind], non_blocking=True)
+            del mean, old, new
+        is_finite, digests = sweep.end(self._mean.drain)
         if self._feedback is not None:
             self._feedback.note_summed(self._mean.summed)
         if samples:
             self.products = norms.products(torch.cat(self._samples), torch.cat(samples))
-        if self._is_resident:
-            out.hold_on_device(self._vectors, is_ahead=True)
-            self._residence.holder = out
-        elif spent is not None:
-            out.hold_on_device({"theta": spent})
-        new = {kind: digests[kind] for kind in out.home}
-        return passes.StepInfo(finite=is_finite, digests=new, momentum=digests[_BEFORE])
+        self._residence.adopt(out, self._out)
+        after = {kind: digests[kind] for kind in out.home}
+        return passes.StepInfo(finite=is_finite, digests=after, momentum=digests[_BEFORE])
 
     def end(self) -> None:
-        """Frees the model's copy, and hands back vectors that no step has changed."""
-        self._model, self._samples = None, []
-        if self._vectors and not self._has_stepped:
-            self._current.hold_on_device(self._vectors)
+        """Frees all that the op holds."""
+        self._model, self._samples, self._held, self._out, self._e = None, [], {}, {}, None
+        self._residence.end(self._fragment)
 
     def _read(
         self, version: StateBuffer, kind: str, span: slice, *, copy: bool = False
     ) -> torch.Tensor:
-        """Returns a view of a resident vector, or the host's elements on the device. If that is the
-        host, they may be changed only with `copy`."""
-        if self._is_resident and version is self._current:
-            self._vectors = self._vectors or self._residence.load(version)
-            return self._vectors[kind][span]
-        return version.host[kind][span].to(self._device, non_blocking=True, copy=copy)
+        """Returns some elements on the device. They may be changed only with `copy`."""
+        if (vector := self._held[version].get(kind)) is None:
+            return version.host[kind][span].to(self._device, non_blocking=True, copy=copy)
+        return vector[span].clone() if copy else vector[span]
 
     def _delta(self, span: slice) -> torch.Tensor:
         assert self._model is not None  # only a weight above 0 has a Delta
@@ -264,8 +225,9 @@ class ChunkedOp:
 
     def _residual(self, span: slice, *, copy: bool = False) -> torch.Tensor:
         assert self._feedback is not None  # only an op with error feedback asks
+        assert self._e is not None
         factors = self._feedback.factors(span, self._mean.summed)
-        e = self._feedback.e[span].to(self._device, non_blocking=True, copy=copy or bool(factors))
+        e = self._e[span].to(self._device, non_blocking=True, copy=copy or bool(factors))
         for part, factor in factors:
             e[part].mul_(factor)
         return e

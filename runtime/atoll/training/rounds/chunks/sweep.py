@@ -11,10 +11,13 @@ from typing import TYPE_CHECKING
 from atoll.model.flat import passes
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
     from atoll.model.flat.device_digests import Hasher
     from atoll.model.flat.model_values import ModelValues
+    from atoll.training.rounds.state.state_buffer import Vectors
 
 
 class Sweep:
@@ -51,17 +54,17 @@ class Sweep:
 
     def step(
         self,
-        theta: torch.Tensor,
-        momentum: torch.Tensor | None,
+        old: Vectors,
         mean: torch.Tensor,
+        new: Vectors,
         *,
         eta: float,
         mu: float,
         holds_at_zero: bool,
     ) -> None:
-        """Takes `passes.take_outer_step` in place."""
-        tensors = theta, momentum, mean, theta, momentum
-        if theta.is_cuda:
+        """Takes `passes.take_outer_step`. `new` may have vectors of `old`."""
+        tensors = old["theta"], old.get("momentum"), mean, new["theta"], new.get("momentum")
+        if mean.is_cuda:
             from atoll.system.accelerator import vectors
 
             self._flag = vectors.take_outer_step(
@@ -76,7 +79,11 @@ class Sweep:
             info = passes.take_outer_step(*tensors, eta=eta, mu=mu, holds_at_zero=holds_at_zero)
             self._is_finite &= info.finite
 
-    def end(self) -> tuple[bool, defaultdict[str, passes.Digests]]:
-        """Waits for the pass. Returns whether all Deltas or means were finite, and the digests."""
-        self._digests |= {name: hasher.digests() for name, hasher in self._hashers.items()}
-        return self._is_finite and (self._flag is None or not int(self._flag)), self._digests
+    def end(self, wait: Callable[[], None]) -> tuple[bool, defaultdict[str, passes.Digests]]:
+        """Returns whether all Deltas or means were finite, and the digests. `wait` blocks until
+        the current stream's work has ended."""
+        readers = {name: hasher.read_later() for name, hasher in self._hashers.items()}
+        flag = None if self._flag is None else self._flag.to("cpu", non_blocking=True)
+        wait()
+        self._digests |= {name: read() for name, read in readers.items()}
+        return self._is_finite and (flag is None or not int(flag)), self._digests

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll.model.copies import WeightCopies
-from atoll.training.rounds.script.device_room import DeviceRoom
+from atoll.training.rounds.script import device_room
 from atoll.training.rounds.script.inner_loop import InnerLoop
 from atoll.training.rounds.script.model_checks import ModelChecks
 from atoll.training.rounds.serving.projected import ProjectedTheta
@@ -55,7 +55,7 @@ class ScriptSide:
         self.constraints = self.copies.constraints
         self.projected = ProjectedTheta(shared, self.copies)
         self._model_checks = ModelChecks(model, shared.name, shared.attached.frozen_watch)
-        self._room: DeviceRoom | None = None
+        self._room = device_room.DeviceRoom()
 
     # --- joining, called by `entry` ---------------------------------------------------------------
 
@@ -79,7 +79,8 @@ class ScriptSide:
         """Called once the model and the optimizer hold the job's state and the island's own."""
         self.loop.after_restore(knew_inner=knew_inner)
         self._once(self.copies.after_write)
-        self._room = DeviceRoom(self._shared, self._schedule, exchange, self.inner, has_exchanged)
+        shared, schedule = self._shared, self._schedule
+        self._room = device_room.watch(shared, schedule, exchange, self.inner, has_exchanged)
 
     def after_model_restored(self) -> None:
         """Called when what the script has done to the model in finished epochs is undone."""
@@ -95,8 +96,16 @@ class ScriptSide:
     def after_step(self, steps: int, loss: torch.Tensor | float | None) -> None:
         """Checks the script's step, and moves its schedules along. Raises MisuseError."""
         self.loop.after_step(steps, loss)
-        if self._room is not None:
-            self._room.after_step()
+        self._room.after_step()
+
+    def before_batch(self, tokens: int) -> None:
+        self._room.before_batch(tokens)
+
+    def before_evaluation(self) -> None:
+        self._room.before_evaluation()
+
+    def release(self) -> None:
+        self._room.close()
 
     def before_next_step(self) -> None:
         if self._is_first:

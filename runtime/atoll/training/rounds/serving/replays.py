@@ -10,6 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.system.accelerator.host_memory import copied
+from atoll.training.rounds.serving import past_steps
 from atoll.training.rounds.serving.joining.intake import Intake
 from atoll.training.rounds.serving.past_steps import PastSteps
 
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 _LARGE_STATE_BYTES = 64 << 20
 """A version of a larger state is taken away from a slow joiner, rather than exceed the planned
 memory. The joiner keeps its blocks, and fetches the interrupted ones again."""
+_MOST_REPLAYED_ROUNDS = 4
+"""So many means in two bits are an eighth of a state."""
 
 
 class Traffic(Protocol):
@@ -88,6 +91,14 @@ class Replays:
             changed=staged.changed,
             unread=[*map(shared.kinds.index, self._step.unread(staged.changed))],
         )
+
+    def needs_version(self, staged: Staged, exchanged: Exchanged) -> bool:
+        """Returns whether a restarted process needs the version that an op has left, because the
+        other members do not keep the results that lead there from an older one."""
+        fragments = self._shared.fragments
+        rounds = min(_MOST_REPLAYED_ROUNDS, max(1, past_steps.MAX_STEPS // 2 // fragments))
+        is_dropped = exchanged.result is None and len(exchanged.members) > 1
+        return is_dropped or staged.index // fragments % rounds == 0
 
     @property
     def plain_steps(self) -> PastSteps | None:

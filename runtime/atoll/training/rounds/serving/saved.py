@@ -237,7 +237,7 @@ class SavedRounds(SavedState):
         values, groups = self._state.values(self.shared.values()), self._groups(self._state.current)
         if kept is not None:
             values[_KEPT], groups[_KEPT] = kept.values(), kept.tensors()
-        theta, ready = groups[_GROUPS["theta"]], self._state.write_back()
+        theta, ready = groups[_GROUPS["theta"]], self._state.write_back(may_defer=True)
         groups[_GROUPS["theta"]], ready = self._projected.for_checkpoint(theta, ready)
         values |= {LEARNING: self.shared.learning} if self.shared.learning else {}
         return Snapshot(

@@ -118,6 +118,10 @@ class StateServer:
         has_joiner = self._session.has_joiners
         return self._state.publish(self._attachments, manifest, keeps_former=has_joiner)
 
+    def serve_if_asked(self) -> None:
+        """Thread: the control thread calls it regularly."""
+        self._state.serve_if_asked(lambda: self._session.engine.stats().donated_bytes)
+
     def unpublish(self) -> None:
         """Stops serving a state that is corrupt or out of date."""
         self._state.withdraw()
@@ -128,6 +132,8 @@ class StateServer:
     ) -> None:
         """Keeps what joiners need of an op that the state has absorbed."""
         self.replays.record(staged, exchanged, replaced)
+        if self.replays.needs_version(staged, exchanged):
+            self._state.keep_for_restart(staged.fragment)
         if self.kept_sync is not None and not self.shared.index % self.shared.fragments:
             weights = zip(exchanged.members, exchanged.weights, strict=False)
             notes = zip(exchanged.members, exchanged.notes, strict=False)

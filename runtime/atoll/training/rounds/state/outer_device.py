@@ -6,6 +6,7 @@ Thread: any.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
@@ -30,6 +31,8 @@ _ACTIVATION_SHARE = 0.2
 
 _SLACK_SHARE = 0.05
 """The share of the memory that is left for the allocator's gaps."""
+
+_POLL_INTERVAL_S = 0.001
 
 
 def device_for(
@@ -100,10 +103,15 @@ def fits_beside_steps(device: torch.device, peak_bytes: int, nbytes: float) -> b
     return _fits(device, peak_bytes + nbytes, _SLACK_SHARE)
 
 
-def _fits(device: torch.device, needed: float, spare_share: float) -> bool:
+def total_bytes(device: torch.device) -> int:
+    """Returns the memory that this process's tensors can have, beside other processes."""
     import torch
 
-    room = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+
+
+def _fits(device: torch.device, needed: float, spare_share: float) -> bool:
+    room = total_bytes(device)
     needed += spare_share * room
     if needed > room:
         logger.warning(
@@ -130,24 +138,36 @@ class ExchangeStream:
         if device is not None and device.type == "cuda":
             self._stream = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
 
-    def wrap(self, work: Callable[[], T]) -> Callable[[], T]:
+    def wrap(self, work: Callable[[], T], *, follows: bool = True) -> Callable[[], T]:
         """Wraps `work` so that any thread can run it on this stream.
 
-        Its kernels run after those that the caller has queued so far, which may still use the spare
-        buffer. They have finished when the wrapper returns.
+        If it `follows`, its kernels run after those that the caller has queued so far, which may
+        still use the spare buffer. They have finished when the wrapper returns.
         """
         import torch
 
         if (stream := self._stream) is None:
             return work
-        queued = torch.cuda.current_stream(stream.device).record_event()
+        queued = torch.cuda.current_stream(stream.device).record_event() if follows else None
 
         def in_stream() -> T:
             with torch.cuda.device(stream.device), torch.cuda.stream(stream):
-                stream.wait_event(queued)
+                if queued is not None:
+                    stream.wait_event(queued)
                 try:
                     return work()
                 finally:
-                    stream.synchronize()
+                    if not stream.query():
+                        stream.synchronize()
 
         return in_stream
+
+    def wait_for_steps(self, *, unless: Callable[[], bool]) -> None:
+        """Lets the accelerator compute the steps that are queued, `unless` something else ends
+        first. Only what the caller waits beyond that is lost time."""
+        import torch
+
+        if self._stream is not None:
+            steps = torch.cuda.current_stream(self._stream.device)
+            while not (unless() or steps.query()):
+                time.sleep(_POLL_INTERVAL_S)

@@ -80,11 +80,16 @@ class OuterState:
                 (atoll.transport.state.held_memory).
             device: The accelerator that computes with the state.
             in_chunks: Buffers get no vectors there, because `atoll.training.rounds.chunks` manages
-                them.
+                them, and they are written back only when they are needed.
         """
         self._numels, self._kinds = tuple(numels), tuple(kinds)
         self._pinned, self._device = pinned, None if in_chunks else device
-        self._write_back = WriteBack(device)
+        self._write_back, self._is_lazy = WriteBack(device), in_chunks and device is not None
+        self._older: list[StateBuffer] = []
+        """The replaced versions that are leased and only on the accelerator, oldest first."""
+        self._unserved: Callable[[], None] | None = None  # serves the tensors of a publication
+        self._served_bytes = 0
+        self._regions: dict[int, CurrentRegion] = {}  # what a restart inherits, by fragment
         self._retired: list[list[StateBuffer]] = [[] for _ in self._numels]
         """The buffers whose vectors on the accelerator are free, unless they are leased."""
         self._publishing = threading.Lock()
@@ -161,8 +166,33 @@ class OuterState:
     def _retire(self, fragment: int, buffer: StateBuffer) -> None:
         if buffer.is_used_there:
             self._retired[fragment].append(buffer)
+        elif buffer.leases and buffer.is_ahead:
+            self._older.append(buffer)
         else:
             buffer.leave_device()
+
+    def hold_ahead(self, buffer: StateBuffer, vectors: dict[str, torch.Tensor]) -> None:
+        """Records that an op has computed a version on the accelerator alone."""
+        self._write_back.start()
+        buffer.hold_on_device(vectors, self._write_back)
+
+    def evict_older(self, *, keep: int) -> None:
+        """Leaves only so many replaced versions on the accelerator."""
+        with self._lock:
+            ahead = [buffer for buffer in self._older if buffer.is_ahead]
+            kept = ahead[max(0, len(ahead) - keep) :]
+            evicted, self._older = [one for one in self._older if one not in kept], kept
+            for buffer in evicted:
+                buffer.evict()
+
+    def wait_for_write_backs(self) -> None:
+        if not self._write_back.is_idle:
+            self._write_back.later(lambda: None).result()
+
+    def keep_for_restart(self, fragment: int) -> None:
+        """Brings the home of a fragment up to date, if that outlives the process."""
+        if self._memory is not None:
+            self.current[fragment].begin_write_back()
 
     def move_to_host(self) -> None:
         """Leaves the accelerator for good. No buffer may be acquired."""
@@ -174,15 +204,17 @@ class OuterState:
                     buffer.leave_device()
                 retired.clear()
 
-    def write_back(self) -> Callable[[], None]:
+    def write_back(self, *, may_defer: bool = False) -> Callable[[], None]:
         """Starts to bring the current buffers' homes up to date. Any thread may call the returned
-        function, which waits for that."""
+        function, which waits for that. With `may_defer` it may only begin then, so the caller must
+        hold a lease."""
         buffers = list(self.current)
-        for buffer in buffers:
-            if buffer.is_ahead:
-                self._write_back.begin(buffer)
+        for buffer in () if may_defer and self._is_lazy else buffers:
+            self._write_back.begin(buffer)
 
         def wait() -> None:
+            for buffer in buffers:
+                buffer.begin_write_back()
             for buffer in buffers:
                 buffer.wait()
 
@@ -367,7 +399,7 @@ class OuterState:
             )
             for _, buffer in lent:
                 buffer.count_lease(1, host_only=host_only)
-        self.write_back()
+        self.write_back(may_defer=True)
         weakref.finalize(lease, self._end_lease, lent, host_only)
         return lease
 
@@ -376,13 +408,15 @@ class OuterState:
 
         With `keeps_former`, a peer that is fetching the previous state can still finish, and this
         waits for the write-back. Otherwise the tensors are empty until that ends, and peers retry.
+        A write-back that may be deferred begins in `serve_if_asked`.
         """
         self._publisher = weakref.ref(engine)
         encoded, lease = encode(manifest), self.lend(host_only=True)
         homes = [vector for buffer in self.current for vector in buffer.home_bytes]
-        version, wait = self.withdraw(), self.write_back()
+        version, buffers = self.withdraw(), list(self.current)
+        wait = self.write_back(may_defer=not keeps_former)
 
-        def serve(tensors: list[torch.Tensor]) -> None:
+        def serve(tensors: list[torch.Tensor], lease: object) -> None:
             with self._publishing:
                 if version == self._version:
                     publish(
@@ -391,17 +425,40 @@ class OuterState:
 
         def serve_whole() -> None:
             wait()
-            serve(homes)
+            serve(homes, lease)
 
-        if keeps_former or self._write_back.is_idle:
+        def serve_soon() -> None:
+            for buffer in buffers:
+                buffer.begin_write_back()
+            self._write_back.later(serve_whole)
+
+        is_deferred = any(buffer.is_ahead for buffer in buffers)
+        if keeps_former or (self._write_back.is_idle and not is_deferred):
             serve_whole()
+            return digest(encoded)
+        serve([homes[0][:0]] * len(homes), None)
+        if is_deferred:
+            self._unserved = serve_soon
         else:
-            serve([home[:0] for home in homes])
-            self._write_back.then(serve_whole)
+            serve_soon()
         return digest(encoded)
+
+    def serve_if_asked(self, served_bytes: Callable[[], int]) -> None:
+        """Serves the deferred tensors if a peer has fetched anything since the last call, as it
+        does a manifest. Any thread may call it regularly. It does not block."""
+        if self._is_lazy:
+            before, self._served_bytes = self._served_bytes, served_bytes()
+            if before != self._served_bytes and (serve := self._take_unserved()) is not None:
+                serve()
+
+    def _take_unserved(self) -> Callable[[], None] | None:
+        with self._publishing:
+            serve, self._unserved = self._unserved, None
+        return serve
 
     def withdraw(self) -> int:
         """Cancels a publication that waits for its write-back. Returns the next one's number."""
+        self._take_unserved()
         with self._publishing:
             self._version += 1
             return self._version
@@ -422,6 +479,9 @@ class OuterState:
                 buffer.count_lease(-1, host_only=host_only)
                 if not buffer.leases and buffer is not self.current[fragment]:
                     self._free[fragment].append(buffer)
+                    if buffer in self._older:
+                        self._older.remove(buffer)
+                        buffer.leave_device()
             self._released.notify_all()
 
     def _inherit(self, memory: HeldMemory) -> None:
@@ -446,15 +506,18 @@ class OuterState:
         """Marks these buffers as the ones that a restarted process inherits."""
         if self._memory is None or any(buffer.region is None for buffer in buffers):
             return
-        regions = [
-            CurrentRegion(region=buffer.region, digest=digest_of(buffer.entries))
-            for buffer in buffers
-            if buffer.region is not None
-        ]
-        wait, memory = self.write_back(), self._memory
+        self.write_back(may_defer=True)
+        written = [buffer.write_back for buffer in buffers if not buffer.is_ahead]
+        self._regions |= {  # A version that is ahead leaves an older one in its place.
+            fragment: CurrentRegion(region=buffer.region, digest=digest_of(buffer.entries))
+            for fragment, buffer in enumerate(buffers)
+            if buffer.region is not None and not (buffer.is_ahead and fragment in self._regions)
+        }
+        regions, memory = [*self._regions.values()], self._memory
 
         def describe() -> None:
-            wait()  # raises if the accelerator has failed during the copy
+            for copy in filter(None, written):
+                copy.result()  # raises if the accelerator has failed during the copy
             memory.describe(regions)
 
         self._write_back.then(describe)

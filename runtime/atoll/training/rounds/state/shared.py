@@ -21,7 +21,7 @@ from atoll.model.weights.finding import weights_of
 from atoll.system.accelerator.host_memory import pinned
 from atoll.training.island.division import Division
 from atoll.training.job.state import JobState
-from atoll.training.rounds.chunks.op import Residence
+from atoll.training.rounds.chunks.residence import Residence
 from atoll.training.rounds.state.attached_model import AttachedModel
 from atoll.training.rounds.state.layout import Layout
 from atoll.training.rounds.state.outer_device import device_for
@@ -105,9 +105,6 @@ class RoundState(JobState):
             in_chunks=in_chunks,
         )
         """The accelerator that computes with the state, or None for the host."""
-        has_chunks = exchange.needs_chunks or (in_chunks and self.device is not None)
-        self.residence = Residence(self.device) if has_chunks else None
-        """Set if rounds run chunk by chunk (`atoll.training.rounds.chunks`)."""
         self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
         self.layout, self.fragments, self.kinds = layout, len(layout.fragments), kinds
         siblings = -(-session.shards // session.sibling.processes)
@@ -124,6 +121,9 @@ class RoundState(JobState):
             device=self.device,
             in_chunks=in_chunks,
         )
+        has_chunks = exchange.needs_chunks or (in_chunks and self.device is not None)
+        self.residence = Residence(self.device, self.state) if has_chunks else None
+        """Set if rounds run chunk by chunk (`atoll.training.rounds.chunks`)."""
         for fragment, buffer in zip(layout.fragments, self.state.current, strict=True):
             fragment.gather(buffer.theta)
         self.op_number = self.index = 0
@@ -151,6 +151,13 @@ class RoundState(JobState):
     def is_apart_from_model(self) -> bool:
         """Whether the host computes for a model on an accelerator."""
         return self.device is None and not self.layout.on_host
+
+    @property
+    def whereabouts(self) -> str:
+        """Says where the state is, after the words "outer state"."""
+        if self.device is None or self.residence is None:
+            return f"on {self.device or 'the host'}"
+        return self.residence.describe()
 
     def empty(self, numel: int) -> torch.Tensor:
         """Allocates an fp32 vector where exchanges and outer steps compute."""

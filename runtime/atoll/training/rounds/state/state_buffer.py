@@ -1,15 +1,18 @@
 """One version of one fragment's state: its home on the host, and its vectors on an accelerator.
 
 Joiners, checkpoints and a restarted process read only the home. A version that an accelerator has
-computed is written back to it in the background, while training goes on.
+computed is written back to it in the background, while training goes on. One that was computed in
+chunks is written back only when it is needed there, or has to give way.
 
-Thread: whichever owns the buffer. Any thread may read `host` once the write-back has begun.
+Thread: whichever owns the buffer. Any thread that has a lease may read `host` of such a version,
+and of others once the write-back has begun.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from atoll.training.rounds.exchange_thread import Background, Flight
@@ -55,6 +58,7 @@ class StateBuffer:
         self.is_used_there = self.is_ahead = False
         self.leases = self.device_leases = 0  # of `home`, and of `on_device`
         self.write_back: Flight[None] | None = None
+        self._writer: WriteBack | None = None
         self.entries, self.digests, self.momentum_before = entries, digests or {}, momentum_before
 
     @property
@@ -87,11 +91,22 @@ class StateBuffer:
     @property
     def host(self) -> Vectors:
         """The vectors on the host. It waits for their write-back."""
+        self.begin_write_back()
         if self.is_ahead:
             _copy(self.on_device, self.home)
             self.is_ahead = False
         self.wait()
         return self.home
+
+    def begin_write_back(self) -> None:
+        """Starts it, if this version has waited for somebody to need it."""
+        if self.is_ahead and (writer := self._writer) is not None:
+            writer.begin(self)
+
+    def evict(self) -> None:
+        """Frees the vectors of `hold_on_device`, once the home has their values."""
+        self.begin_write_back()
+        self.on_device = {}
 
     def wait(self) -> None:
         """Waits for a write-back that has begun."""
@@ -107,17 +122,17 @@ class StateBuffer:
     def reuse(self, on_device: Vectors, *, is_used_there: bool) -> None:
         """Forgets the version that it held, for one that is yet to be computed."""
         self.on_device, self.is_used_there, self.is_ahead = on_device, is_used_there, is_used_there
-        self.entries, self.digests, self.momentum_before = (), {}, ()
+        self.entries, self.digests, self.momentum_before, self._writer = (), {}, (), None
 
     def use_on_device(self, vectors: Vectors) -> None:
         """Copies the host's vectors to those of an accelerator, where all work happens from now."""
         self.on_device = {kind: vectors[kind].copy_(x) for kind, x in self.host.items()}
         self.is_used_there = True
 
-    def hold_on_device(self, vectors: Vectors, *, is_ahead: bool = False) -> None:
-        """Records vectors on the accelerator with this version. With `is_ahead` the home lacks
-        it."""
-        self.on_device, self.is_ahead = vectors, self.is_ahead or is_ahead
+    def hold_on_device(self, vectors: Vectors, writer: WriteBack | None = None) -> None:
+        """Records finished vectors on the accelerator with this version. With a `writer` the home
+        lacks it."""
+        self.on_device, self._writer, self.is_ahead = vectors, writer, writer is not None
 
     def set_entries(self, entries: tuple[TensorEntry, ...]) -> None:
         self.entries = entries
@@ -141,24 +156,38 @@ class WriteBack:
     def __init__(self, device: torch.device | None) -> None:
         self._stream, self._thread = ExchangeStream(device), Background("atoll-write-back")
         self._last: Flight[None] | None = None
+        self._lock = threading.RLock()
 
     @property
     def is_idle(self) -> bool:
         return self._last is None or self._last.done()
 
+    def start(self) -> None:
+        """Starts the thread, which could not be done once the interpreter is ending."""
+        if self._last is None:
+            self.later(lambda: None)
+
     def begin(self, buffer: StateBuffer) -> None:
-        """Starts the copy of a buffer that `is_ahead`, behind the work on the caller's stream."""
-        vectors, home = buffer.on_device, buffer.home
-        work = self._stream.wrap(lambda: _copy(vectors, home))
-        self._last = buffer.write_back = self._thread.start(work)
-        buffer.is_ahead = False
+        """Starts the copy of a buffer that `is_ahead`. If it `is_used_there`, the copy follows the
+        work on the caller's stream."""
+        with self._lock:
+            if buffer.is_ahead:
+                copy = partial(_copy, buffer.on_device, buffer.home)
+                work = self._stream.wrap(copy, follows=buffer.is_used_there)
+                buffer.write_back, buffer.is_ahead = self.later(work), False
+
+    def later(self, work: Callable[[], None]) -> Flight[None]:
+        """Queues `work` behind all copies so far."""
+        with self._lock:
+            self._last = self._thread.start(work)
+            return self._last
 
     def then(self, work: Callable[[], None]) -> None:
         """Runs `work` once all copies so far have ended."""
         if self.is_idle:
             work()
         else:
-            self._last = self._thread.start(work)
+            self.later(work)
 
 
 def _copy(sources: Vectors, targets: Vectors) -> None:

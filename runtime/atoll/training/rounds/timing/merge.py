@@ -81,7 +81,7 @@ class KeepWork(Merge):
     def on_stage(self, shared: RoundState, staged: Staged) -> None:
         if self.mixing is None:
             part = shared.layout.fragments[staged.fragment]
-            copy = None if staged.chunks is None else staged.chunks.keep_model()
+            copy = None if staged.chunks is None else staged.chunks.model_copy()
             if copy is None:
                 part.gather(copy := shared.scratch.take(part.numel))
             self._as_staged[staged.fragment] = copy
@@ -122,12 +122,15 @@ def _add_work(
     """Sets model = theta - (base - model). A staged copy is used up for that."""
     import torch
 
-    start = base.state.theta if isinstance(base, _Anchor) else base
+    start = base.state.nearest_theta if isinstance(base, _Anchor) else base
     if shared.device is None and not part.on_host:  # The model's copy needs a vector of its own.
         part.subtract_from(start, unsent := shared.scratch.take(part.numel))()
     else:
         unsent = start if start is base else shared.scratch.take(part.numel).copy_(start)
         part.subtract_from(unsent, unsent)  # What follows runs on the same stream.
-    for chunk in chunks(part.numel):
-        torch.sub(theta[chunk].to(unsent.device), unsent[chunk], out=unsent[chunk])
+    if theta.device == unsent.device:
+        torch.sub(theta, unsent, out=unsent)
+    else:
+        for chunk in chunks(part.numel):
+            torch.sub(theta[chunk].to(unsent.device), unsent[chunk], out=unsent[chunk])
     part.scatter(unsent[:])  # Given the very tensor of a `gather`, it would undo that.
