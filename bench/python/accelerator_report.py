@@ -69,7 +69,7 @@ def parts_for(machine: Mapping[str, Any], *, is_small: bool) -> list[Part]:
     # Two processes of the 8b model's islands need 110 GB.
     size = "8b" if (machine["gpu_bytes"] or 0) > 120e9 else "1b"
     words = {
-        "auto": "auto_cost.py",
+        "auto": "auto_cost.py --seconds 40",
         "tests": "gpu_tests.py",
         "profile": "accelerator_round.py --cases auto --profile",
         "rehearsal": f"{rehearse} 1b",

@@ -24,8 +24,9 @@ class AutoPrediction:
     sent_bytes: float
 
 
-def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
-    """Predicts the whole run. Slow islands take fewer steps, and the others make up for them."""
+def predict_auto(job: Job, wires: Wires, bus_s: float = 0.0) -> AutoPrediction:
+    """Predicts the whole run. Slow islands take fewer steps, and the others make up for them.
+    `bus_s` is that of a `Fit`. It lengthens an exchange, and the steps beside it."""
     network = wires.network
     step_s = float(network.step_s.min())
     steps = job.steps / float((step_s / network.step_s).mean())
@@ -33,7 +34,7 @@ def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
     for codec in (recipe.FINE, recipe.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
-        cost = float(traffic.busy_s + fragments * traffic.latency_s) / step_s
+        cost = float(traffic.busy_s + fragments * traffic.latency_s + bus_s) / step_s
         run = recipe.Situation(
             islands=network.islands,
             step=0,
@@ -45,7 +46,7 @@ def predict_auto(job: Job, wires: Wires) -> AutoPrediction:
             break
     stretches = [*forecast.stretches(run, {"codec": codec})]
     rounds = sum(count for _, count in stretches)
-    working = forecast.working_s(stretches, fragments) / step_s
+    working = max(forecast.working_s(stretches, fragments), rounds * bus_s) / step_s
     waiting = (forecast.waited_steps(stretches, cost, fragments) + working) / steps
     return AutoPrediction(
         settings=recipe.choose(replace(run, step=int(steps / 2)), {"codec": codec}),

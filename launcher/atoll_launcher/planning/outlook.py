@@ -11,7 +11,7 @@ import numpy as np
 from atoll.methods.planning.loss_cost import LossCost, tokens_for_batch, tokens_for_loss
 from atoll.methods.planning.network import Network
 from atoll.methods.planning.traffic import Wires
-from atoll_launcher.planning.automatic import AutoPrediction, exchange_steps, predict_auto
+from atoll_launcher.planning.automatic import AutoPrediction, auto_fit, exchange_steps, predict_auto
 from atoll_launcher.planning.question import Question
 
 WORTH = 1.1
@@ -77,7 +77,9 @@ def outlook_of(question: Question, wires: Wires, scale: float = 1.0) -> Outlook:
     if question.batch and question.lone_batch and question.tokens:
         batch = max(question.batch * scale, question.lone_batch)
         factor = tokens_for_batch(batch, instead_of=question.lone_batch, tokens=question.tokens)
-    auto, steps = predict_auto(job, wires), exchange_steps(job, wires)
+    site = question.site if question.site and question.site.node.gpu_bytes else None
+    bus_s = 0.0 if site is None else auto_fit(question.shape, site.node, question.step).bus_s
+    auto, steps = predict_auto(job, wires, bus_s), exchange_steps(job, wires)
     loss = question.loss_cost(wires.network.islands, auto.rounds)
     return Outlook(
         auto=auto,

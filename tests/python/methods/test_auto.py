@@ -340,6 +340,29 @@ def test_a_warm_up_makes_up_only_for_what_it_has_shortened(ends, steps):
     assert all(total < 1.001 * at for at, total in enumerate(itertools.accumulate(factors), 1))
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("name", "options", "decay", "beta2"),
+    [
+        ("SOAP", {}, 0.05, 0.9875),
+        ("SPlus", {}, 0.05, 0.999),
+        ("SPlus", {"weight_decouple": False}, 0.1, 0.999),
+    ],
+)
+def test_soap_and_splus_step_as_they_would_with_the_rules_values(name, options, decay, beta2):
+    make = partial(getattr(pytest.importorskip("pytorch_optimizer"), name), **options)
+    plain = copy.deepcopy(model := Model())
+    inner = make(model.parameters(), 0.01, weight_decay=0.1)
+    twin = make(plain.parameters(), 0.02, (inner.defaults["betas"][0], beta2), weight_decay=decay)
+    (hooks := InnerStep(inner, acts=True)).adjust({"inner_gain": 2.0, "steady_gain": 2.0})
+    for _, (one, optimizer) in itertools.product(range(12), ((model, inner), (plain, twin))):
+        optimizer.zero_grad()
+        sum((p - 9).pow(4).sum() for p in one.parameters()).backward()
+        optimizer.step()
+    assert hooks.last_values()["applied_beta2"] == pytest.approx(beta2)
+    torch.testing.assert_close([*model.parameters()], [*plain.parameters()])
+
+
 def test_only_the_sparse_one_of_two_optimizers_gets_no_warm_up():
     dense, table = (torch.nn.Parameter(torch.zeros(4, 4)) for _ in range(2))
     optimizers = torch.optim.AdamW([dense], 0.1), torch.optim.SparseAdam([table], 0.1)

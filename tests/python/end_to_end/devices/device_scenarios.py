@@ -1,5 +1,7 @@
 """Scenarios on the machine's last GPU, real or from `strict_cuda`: device_scenarios.py NAME"""
 
+import contextlib
+import gc
 import logging
 import math
 import mmap
@@ -149,6 +151,60 @@ def large_activations():
             assert train(make, f"{folder}/{n}", 2, activation_bytes=250 << 20).equal(expected[n])
 
 
+def giving_way():
+    """The state takes what the steps leave. It makes room for steps that grow, for a larger batch
+    and for an evaluation, each of which would fit without it. After one failure it stays away."""
+    device, stand_in, unit = own_device(), torch.cuda.stand_in, 64 << 10
+    stand_in.is_dry, stand_in.limit_bytes = True, (total := 200 * unit)
+    torch.cuda.mem_get_info = lambda _: (total - torch.cuda.memory_reserved(device), total)
+
+    def use(units):
+        torch.empty(units * unit, dtype=torch.uint8, device=device)
+
+    @contextlib.contextmanager
+    def training(folder):
+        model = torch.nn.ParameterList(torch.ones(unit // 2, device=device) for _ in range(16))
+        with atoll.join({"metrics_port": -1, "log_dir": folder}) as session:
+            inner = torch.optim.SGD(model.parameters())
+            outer = atoll.Auto(session, model, inner, fragments=16, sync_every=4, delay_steps=0)
+            outer.rounds.checks.integrity.parity._every = 0  # Dry kernels give wrong digests.
+            outer.rounds.script.loop.loop_checks = None
+
+            def steps(count, units, tokens=100):
+                for _ in range(count):
+                    outer.rounds.script.before_batch(tokens)
+                    use(units)
+                    outer.step()
+                current = outer.rounds.shared.state.current
+                return sum(len(one.on_device) == 2 for one in current)
+
+            yield outer, steps
+
+    with tempfile.TemporaryDirectory() as folder:
+        with training(folder) as (outer, steps):
+            assert steps(12, 5) == 16
+            assert outer.choice.endswith(f"outer state on {device}")
+            with outer.shared_weights():
+                use(60)
+            resident = [steps(8, 5), *(steps(4, units) for units in range(60, 95, 10))]
+            assert 16 > resident[0] > resident[-1] > 0, resident
+            assert f"for {resident[-1]} of 16 fragments, and paged from the host" in outer.choice
+            assert steps(8, 150, tokens=170) == 0
+            assert not stand_in.failures
+        del outer, steps
+        gc.collect()
+        torch.cuda.reset_peak_memory_stats()
+        for has_failed in (False, True):
+            with training(folder) as (outer, steps):
+                assert steps(12, 5) == 16 * (not has_failed)
+                with contextlib.suppress(torch.OutOfMemoryError):
+                    use(100)
+            assert stand_in.failures == 1
+            del outer, steps
+            gc.collect()
+            torch.cuda.reset_peak_memory_stats()
+
+
 def train_with_auto(steps, after_step=lambda loss: None, **options):
     """A loop with a loader of its own, whose loss is watched. Returns the method."""
     model = Model(4).to(own_device())
@@ -182,7 +238,7 @@ def no_compiler():
 
 
 def steps_without_a_wait():
-    """After the first steps, only a step with an exchange waits."""
+    """After the first steps, only the end of a round waits."""
 
     def waiting_steps(**options):
         waits = []
@@ -206,6 +262,7 @@ def a_device_that_is_behind():
         for waits in (0, 1, 2):
             watch.pause()
             watch.keep_up()
+            watch.resume()
             assert stand_in.counts["waits"] == waits
         step_s = watch.take().step_s
         watch.keep_up()

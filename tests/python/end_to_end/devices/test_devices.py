@@ -29,6 +29,7 @@ QUICK = ["refused_pinning", "foreign_threads", "copies_share_a_stream", "process
 QUICK += ["fused_after_a_resume"]
 if STAND_IN:
     QUICK += ["cuda_graphs", "no_compiler", "steps_without_a_wait", "a_device_that_is_behind"]
+    QUICK += ["giving_way"]
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,8 @@ def call_all():
         )
         vectors.add_weighted(x, x, 0.5)
         vectors.divide(x, 3.0)
+        for rule in vectors.kernels.RULES:
+            vectors.with_residual(rule, x, x, 3)
         adamw.apply_fused(adamw.AdamW(), x, x, x, x, step=1)
         flat.squares_fused(x)
     for dtype in ("float32", "bfloat16", "float16"):

@@ -5,7 +5,7 @@ import torch
 
 from atoll import _core
 from atoll.methods import sparse
-from atoll.model.flat import passes
+from atoll.model.flat import encoded, passes
 
 pytest.importorskip("triton")
 from atoll.methods.sparse_device import SparsePasses
@@ -198,6 +198,17 @@ def test_top_k(k, has_ties):
     sparse.add_payload(e, payload, layout, 0.3)
     assert same_bits(total, want)
     assert same_bits(e, want)
+
+
+@pytest.mark.parametrize("rule", vectors.kernels.RULES)
+def test_the_rules_for_a_residual(rule):
+    x, e = numbers(5000, 1), numbers(5000, 2)
+    x[::3], x[1::9], x[2::9], e[::7], e[3::12] = 0.0, -0.0, 1e-42, -0.0, float("inf")
+    there = [one.clone() for one in to_device(x, e)]
+    vectors.with_residual(rule, *there, 0.37)
+    arguments = {"keep_at_zeros": (e, x), "move_owed": (x, e, 0.37)}
+    getattr(encoded, rule)(*arguments.get(rule, (x, e)))
+    assert all(map(same_bits, there, (x, e)))
 
 
 def test_sums_and_quotients():

@@ -1,0 +1,27 @@
+"""`atoll plan` counts the time for which an outer state occupies a node's bus."""
+
+import json
+
+import pytest
+
+MEASURED = ["plan", "--params=1039M", "--layers=16", "--sites=2", "--link=1gbit,0ms"]
+MEASURED += ["--batch=32768", "--step-s=0.333", "--tokens=2B", "--json"]
+"""The job of `bench/python/auto_cost.py`. On an H200 it took 21 % longer with release 0.5, whose
+rounds moved as much as they do today without any room."""
+
+
+def cost_of(run_cli, gpus):
+    code, out, err = run_cli(*MEASURED, f"--gpus={gpus}")
+    assert (code, err) == (0, "")
+    return 1 / json.loads(out)["auto"]["compute_utilization"] - 1
+
+
+def test_the_forecast_for_a_paged_state_is_near_the_measured_cost(run_cli, monkeypatch):
+    assert cost_of(run_cli, "1xH200") < 0.06
+    monkeypatch.setattr("atoll.methods.planning.node.spare_bytes", lambda *_: 0)
+    assert cost_of(run_cli, "1xH200") == pytest.approx(0.21, abs=0.05)
+
+
+def test_eight_gpus_share_the_buses_of_four(run_cli, monkeypatch):
+    monkeypatch.setattr("atoll.methods.planning.node.spare_bytes", lambda *_: 0)
+    assert cost_of(run_cli, "8xH200") == cost_of(run_cli, "4xH200") < cost_of(run_cli, "2xH200")
