@@ -78,7 +78,8 @@ class Hasher:
         raw, size, at = part.view(-1).view(torch.uint8), part.nbytes, 0
         while chunks := min((size - at) // CHUNK_BYTES, _BATCH_CHUNKS - self._summed):
             words = raw[at : at + chunks * CHUNK_BYTES].view(torch.int64)
-            _sum(words, chunks, self._sums[self._summed * _SUM_WORDS :])
+            sums = self._sums[self._summed * _SUM_WORDS :] if self._summed else self._sums
+            _sum(words, chunks, sums)
             self._summed, at = self._summed + chunks, at + chunks * CHUNK_BYTES
             if self._summed in (_BATCH_CHUNKS, self._whole - self._folded):
                 out = self._out[16 * self._folded : 16 * self._whole].view(torch.int64)

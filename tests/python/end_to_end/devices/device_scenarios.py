@@ -199,7 +199,7 @@ def giving_way():
                 assert steps(12, 5) == 16 * (not has_failed)
                 with contextlib.suppress(torch.OutOfMemoryError):
                     use(100)
-            assert stand_in.failures == 1
+            assert stand_in.failures == 1, torch.cuda.memory_allocated(device) / unit
             del outer, steps
             gc.collect()
             torch.cuda.reset_peak_memory_stats()

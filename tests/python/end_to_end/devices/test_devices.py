@@ -70,17 +70,19 @@ def test_the_suite_for_an_accelerator_can_be_collected():
     assert "test_scenario[no_compiler]" not in done.stdout
 
 
-COSTS = ("device", "up", "down", "waits", "launches")
+COSTS = ("device", "up", "down", "waits of the loop", "waits of the exchange", "calls", "launches")
 MOST_COSTS = {
-    "int8": (9.6, 1.02, 1.54, 13, 369),
-    "fp32": (8.6, 4.0, 4.01, 12, 225),
-    "streaming": (1.8, 14.52, 8.8, 49, 368),
-    "auto": (17.0, 0.54, 0.41, 15, 482),
-    "auto, paged": (5.0, 32.54, 12.41, 47, 482),
-    "auto, fragments": (2.8, 32.54, 12.43, 89, 488),
-    "auto, strips": (2.65, 32.54, 12.48, 220, 608),
-    "sparse": (16.2, 0.06, 0.1, 12, 30),
-    "sparse, late": (20.2, 0.06, 0.1, 12, 31),
+    "int8": (18.2, 1.02, 1.54, 4, 0, 560, 117),
+    "fp32": (16.8, 4.0, 4.01, 3, 0, 500, 81),
+    "streaming": (12.3, 0.52, 0.8, 2, 12, 710, 116),
+    "auto": (26.6, 0.54, 0.41, 2, 3, 800, 186),
+    "auto, paged": (5.0, 32.54, 12.41, 33, 3, 2240, 642),
+    "auto, fragments": (18.4, 0.54, 0.42, 2, 12, 870, 192),
+    "auto, strips": (16.5, 0.6, 0.6, 2, 48, 2000, 576),
+    "auto, strips, paged": (3.2, 13, 12.5, 2, 48, 2000, 576),
+    "auto, strips, no room": (2.65, 32.54, 12.48, 33, 48, 2650, 768),
+    "sparse": (16.2, 0.06, 0.1, 12, 0, 490, 30),
+    "sparse, late": (20.2, 0.06, 0.1, 2, 10, 550, 31),
 }
 
 
@@ -92,8 +94,10 @@ def test_a_rounds_memory_traffic_waits_and_kernels_are_bounded_and_predicted():
     for case, bounds in MOST_COSTS.items():
         costs = json.loads(done.stdout)[case]
         for name, most in zip(COSTS, bounds, strict=True):
-            assert 0 < costs[name] <= most, (case, name, costs)
-        assert costs["device"] == pytest.approx(costs["predicted"], rel=0.03), case
+            assert costs[name] <= most, (case, name, costs)
+        assert costs["down in the background"] == 4 * case.startswith("sparse"), case
+        # The plan has room for a version on its way to a checkpoint.
+        assert 0.8 * costs["predicted"] < costs["device"] < 1.03 * costs["predicted"], case
 
 
 @pytest.mark.sampled("--method=streaming --outer-on-host")

@@ -13,12 +13,12 @@ LLAMA = ["plan", "--params=8.03B", "--layers=32", "--outside-params=1.05B"]
 @pytest.mark.parametrize(
     ("options", "state", "verdict"),
     [
-        ("--node=8x80GB", "paged", "fits, with"),
+        ("--node=8x80GB", "resident", "fits, with"),
         ("--node=8x80GB --method=diloco", "resident", "fits, with"),
         ("--node=8x80GB --tokens=7k --method=auto", "paged", "fits, with"),
-        ("--node=8x80GB --method=streaming", "paged", "fits, with"),
+        ("--node=8x80GB --method=streaming", "resident", "fits, with"),
         ("--node=8x80GB --tokens=7k --method=sparseloco", "host", "fits, with"),
-        ("--node=8x80GB,128GB", "paged", "but the host lacks"),
+        ("--node=8x80GB,128GB", "resident", "but the host lacks"),
         ("--node=8x80GB --ddp", "paged", "it fits with FSDP2"),
         ("--node=8x80GB --zero=3", "paged", "fits, with"),
         ("--node=8x80GB --zero=0", "paged", "it fits with --zero 3"),
@@ -42,6 +42,15 @@ def test_the_stages_of_zero_take_what_figure_1_of_its_paper_says(run_cli, stage,
     words = ["--params=7.5B", "--layers=32", "--node=64x80GB", f"--zero={stage}", "--json"]
     found = json.loads(run_cli("plan", *words)[1])
     assert found["training_bytes"] / 1e9 == pytest.approx(gb, abs=0.05)
+
+
+def test_fewer_fragments_are_resident_beside_larger_passes(run_cli):
+    words = [*LLAMA, "--node=8x80GB", "--json"]
+    found = [json.loads(run_cli(*words, f"--tokens={n}")[1]) for n in (5800, 6200)]
+    counts = [int(one["state"].removesuffix("/32")) for one in found]
+    assert 32 > counts[0] > counts[1] > 0
+    assert found[0]["bus_s"] < found[1]["bus_s"]
+    assert all(one["fits"] for one in found)
 
 
 def test_the_advice_makes_lora_on_7b_fit_a_4090(run_cli):

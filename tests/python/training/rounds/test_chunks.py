@@ -96,9 +96,12 @@ def tensors_of(island):
     ids=["blocking", "kept work", "alone"],
 )
 def test_several_chunks(options, founders, is_resident):
-    job = both_ways("DiLoCo", options, founders, model=mixed_model)
+    def on_step(job, island, round_, step):
+        if round_ == 3 and (shared := island.method.rounds.shared).residence is not None:
+            assert shared.state.current[0].is_ahead == is_resident
+
+    job = both_ways("DiLoCo", options, founders, model=mixed_model, on_step=on_step)
     rounds = job.islands[0].method.rounds
-    assert bool(rounds.shared.residence.room.resident) == is_resident
     assert rounds.checks.outliers.agreement > 0.5
 
 

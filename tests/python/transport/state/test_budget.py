@@ -63,7 +63,7 @@ def test_the_peak_is_the_planned_one(is_short, monkeypatch, tmp_path):
             if outer.round == 4:
                 writing = [None]
     plan = fit(
-        Job(params=NUMEL, layers=1), auto_choice(FRAGMENTS), Node(gpus=1, gpu_bytes=1e12), Step()
+        Job(params=NUMEL, layers=1), auto_choice(FRAGMENTS), Node(gpus=1, gpu_bytes=0), Step()
     )
     planned = plan.host_bytes + plan.copy_bytes * (not is_short)
     # Without an accelerator, the host also has the model's copies for the ops in flight.

@@ -108,9 +108,15 @@ class _ForChunks(DeviceRoom):
         self._fit()
 
     def close(self) -> None:
-        self._note_failure()
+        """Leaves the memory to whatever the script does next, unless the accelerator is stuck."""
+        import torch
+
         if self._peak is not None:
             self._peak.close()
+            with contextlib.suppress(RuntimeError):
+                self._note_failure()
+                if torch.cuda.current_stream(self._device).query():
+                    self._take(room.Room())
 
     def _fit(self) -> None:
         if self._steps < _TELLING_STEP:
