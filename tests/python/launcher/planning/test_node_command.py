@@ -20,7 +20,7 @@ LLAMA = ["plan", "--params=8.03B", "--layers=32", "--outside-params=1.05B"]
         ("--node=8x80GB --tokens=7k --method=sparseloco", "host", "fits, with"),
         ("--node=8x80GB,128GB", "resident", "but the host lacks"),
         ("--node=8x80GB --ddp", "paged", "it fits with FSDP2"),
-        ("--node=8x80GB --zero=3", "paged", "fits, with"),
+        ("--node=8x80GB --zero=3", "resident", "fits, with"),
         ("--node=8x80GB --zero=0", "paged", "it fits with --zero 3"),
         ("--node=8x48GB --zero=2 --offload --recompute", "host", "fits, with"),
         ("--node=8x48GB", "paged", "it fits with --pass-tokens 2048 or --recompute"),
