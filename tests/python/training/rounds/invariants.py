@@ -64,6 +64,7 @@ OUTLASTS_AN_OUTAGE = (
     # The state and what is served with it. `_check_state` compares them.
     r"shared\.(state|digest|layout)$",
     r"(server|replays)\.(_state|_attachments|_past)$",
+    r"residence\.(_state|pool)$",
     r"resting\.(_attachments|_keep)$",
     r"kept_sync\.(_attachments|_captured|_undo|_latest|_keep)$",
     # The round of the outage, which tells whether the island's own objects are outdated.
