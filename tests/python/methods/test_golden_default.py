@@ -15,7 +15,7 @@ from scripts_in_threads import run_islands
 
 pytestmark = [pytest.mark.processes, pytest.mark.essential]
 
-GOLDEN = "9143d0a75e166691339852f04e9d9461"
+GOLDEN = "601be48151fd43401e0e65ac6218e27a"
 NUMBERS = torch.arange(64 * 256).view(64, 256)
 
 

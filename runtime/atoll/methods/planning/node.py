@@ -151,7 +151,7 @@ def fit(job: Job, choice: MethodChoice, node: Node, step: Step) -> Fit:
         room = needs.room_in(spare_bytes(node.gpu_bytes - _DRIVER_BYTES, others))
         room = needs.room_for(room.resident) if room.older else room  # They only save copies.
         resident, outer = room.resident / needs.fragments, needs.bytes_of(room)
-        state = {0: "paged", 1: "resident"}.get(resident, f"{room.resident}/{needs.fragments}")
+        state = {0.0: "paged", 1.0: "resident"}.get(resident, f"{room.resident}/{needs.fragments}")
     elif not (resident := others + outer <= node.usable_bytes and not choice.sends_phi):
         state, outer = "host", outer_bytes(choice, share, "host")
     outer += 4 * share.params * (is_replicated and state != "host")

@@ -77,7 +77,8 @@ class Residence:
 
     def begin(self, fragment: int) -> Vectors:
         """Returns the vectors in which an op computes the next version: all, theta, or none."""
-        home, vectors = self._state.current[fragment].home, {}
+        home = self._state.current[fragment].home
+        vectors: Vectors = {}
         is_resident, numel = fragment < self.room.resident, home["theta"].numel()
         self._busy.add(fragment)
         for kind in home if is_resident else ["theta"]:
