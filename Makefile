@@ -403,8 +403,21 @@ $(yaml_stamps): .venv-yaml/.%: | $(package_stamp)
 	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq uninstall -y torchvision
 	@rm -f $(yaml_env)/lib/*/site-packages/torchaudio/lib/*.so && touch $@
 
+# Tests put one of these folders before the libraries of .venv.
+libraries_transformers-4.51 := transformers==4.51.3 'tokenizers==0.21.*' 'huggingface_hub<1' \
+    accelerate==1.6.0 peft==0.15.2 datasets==3.5.0
+libraries_transformers-4.57 := 'transformers==4.57.*' 'tokenizers==0.22.*' 'huggingface_hub<1' accelerate==1.11.0 peft==0.17.1
+libraries_transformers-5.2 := 'transformers==5.2.*' 'tokenizers==0.22.*' 'huggingface_hub<2'
+libraries_more := 'sentence-transformers==6.3.*' 'bitsandbytes==0.51.*' scikit-learn scipy joblib \
+    cloudpickle threadpoolctl narwhals
+library_folders := $(addprefix .venv-yaml/,transformers-4.51 transformers-4.57 transformers-5.2 more)
+
+$(library_folders): .venv-yaml/%: | $(package_stamp)
+	@echo "==> installing $@"
+	@$(BIN)/python -m pip --disable-pip-version-check -qq install --no-deps --target $@ $(libraries_$*)
+
 .PHONY: test-yaml
-test-yaml: $(package_stamp) $(yaml_stamps)  ## LLaMA-Factory, ms-swift and axolotl on two sites; installs each (PYTEST_ARGS)
+test-yaml: test-tools $(yaml_stamps) $(library_folders)  ## tools, launch files and other libraries' releases on two sites; installs each (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers/tools $(PYTEST_ARGS)
 
 .PHONY: test-full

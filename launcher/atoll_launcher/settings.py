@@ -62,7 +62,8 @@ class RunSettings(RelaySettings):
     nproc_per_node: int | None = setting(
         None,
         "Processes per island on this machine, started and stopped together. RANK, WORLD_SIZE, "
-        "MASTER_ADDR and so on describe the island, as with torchrun; not set: one.",
+        "MASTER_ADDR and so on describe the island, as with torchrun; not set: as many as the "
+        "command or its trainer would use, or else one.",
         minimum=1,
         maximum=256,
     )

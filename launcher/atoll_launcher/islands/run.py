@@ -94,6 +94,8 @@ def run(request: RunRequest) -> int:
     preflight.check_accelerators(request.settings.run.value.accelerators, os.environ)
     if not preflight.hands_over(request.script, request.arguments, request.is_module, settings):
         return _run_islands(request)[0]
+    if request.workers:
+        raise LauncherError(f"--workers needs a Python script, and {request.script} is a program")
     words = preflight.program_of(request.script, request.arguments, request.is_module)
     with contextlib.closing(OwnCommand(words, settings)) as command:
         launch = command.launch()

@@ -1,6 +1,6 @@
 """A site's folder for LLaMA-Factory, ms-swift or axolotl: a tiny model, data and the tool's YAML.
 
-As a program it prints the held-out loss of the model, and of each adapter that it is given.
+As a program it prints the held-out loss of the model, and of each adapter or model that follows.
 """
 
 import json
@@ -53,6 +53,8 @@ def save_model(folder):
     tokenizer = Tokenizer(models.WordLevel(numbers, unk_token="<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, **special).save_pretrained(folder)
+    file = folder / "tokenizer_config.json"  # Releases before 5 know only this name.
+    file.write_text(file.read_text().replace("TokenizersBackend", "PreTrainedTokenizerFast"))
     torch.manual_seed(0)
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1}
     config = LlamaConfig(
@@ -117,8 +119,9 @@ def print_losses(model, *adapters):
     held_out = [" ".join(one[:4]) for one in texts(100, seed=1)]
     ids = AutoTokenizer.from_pretrained(model)(held_out, return_tensors="pt")["input_ids"]
     for adapter in (None, *adapters):
-        loaded = AutoModelForCausalLM.from_pretrained(model)
-        loaded = PeftModel.from_pretrained(loaded, adapter) if adapter else loaded
+        is_whole = adapter is not None and (adapter / "config.json").exists()
+        loaded = AutoModelForCausalLM.from_pretrained(adapter if is_whole else model)
+        loaded = PeftModel.from_pretrained(loaded, adapter) if adapter and not is_whole else loaded
         print(loaded(ids, labels=ids).loss.item())
 
 

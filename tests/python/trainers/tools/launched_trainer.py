@@ -1,0 +1,66 @@
+"""A script with a Trainer and nothing of atoll's. It takes the Trainer's options, and `--qlora`."""
+
+import contextlib
+import os
+import sys
+
+import sites
+import tool_site
+import torch
+import transformers
+from accelerate.state import AcceleratorState, DistributedType, PartialState
+from torch.distributed.fsdp._flat_param import FlatParamHandle
+
+# These lines lift what needs a GPU.
+if "ACCELERATE_USE_DEEPSPEED" in os.environ or "--deepspeed" in sys.argv:
+    import on_cpus
+
+    on_cpus.under_accelerate()
+PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
+transformers.training_args.is_torch_bf16_gpu_available = lambda: True
+initialize = AcceleratorState.__init__
+
+
+def with_fsdp(self, *args, fsdp_plugin=None, **kwargs):
+    initialize(self, *args, **kwargs)
+    if fsdp_plugin is not None:
+        self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+        self.device = torch.device("cpu")
+        PartialState._shared_state["distributed_type"] = DistributedType.FSDP
+
+
+AcceleratorState.__init__ = with_fsdp
+FlatParamHandle.to_cpu = contextlib.nullcontext  # On a CPU, FSDP1 would free what it saves.
+
+
+class Killing(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **kwargs):
+        sites.before_step(state.global_step)
+
+
+usual = f"--output_dir {os.environ['ATOLL_ISLAND']} --num_train_epochs 2 --learning_rate 5e-3"
+usual += " --per_device_train_batch_size 4 --report_to none --save_steps 10 --disable_tqdm 1"
+parser = transformers.HfArgumentParser(transformers.TrainingArguments)
+arguments, rest = parser.parse_args_into_dataclasses(
+    [*usual.split(), *sys.argv[1:]], return_remaining_strings=True
+)
+if "--qlora" in rest:
+    import peft
+
+    quantized = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    model = transformers.AutoModelForCausalLM.from_pretrained("base", quantization_config=quantized)
+    assert any(type(one).__name__ == "Params4bit" for one in model.parameters())
+    lora = peft.LoraConfig(target_modules="all-linear", lora_alpha=16, task_type="CAUSAL_LM")
+    model = peft.get_peft_model(model, lora)
+else:
+    model = transformers.AutoModelForCausalLM.from_pretrained("base")
+tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+rows = [tokenizer(" ".join(one[:4]))["input_ids"] for one in tool_site.texts(320, seed=0)]
+data = [{"input_ids": one, "labels": one} for one in rows]
+trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Killing()])
+sites.before_training()
+trainer.train()
+trainer.save_model()
+wrappers = {kind.__name__ for kind in type(trainer.model_wrapped).__mro__}
+with open(f"{arguments.output_dir}.{arguments.process_index}.wrappers", "w") as file:
+    print(*wrappers, file=file)
