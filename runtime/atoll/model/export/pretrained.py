@@ -22,7 +22,7 @@ import transformers
 from atoll.errors import AtollError, MisuseError
 from atoll.model.export.base import Base, first_line, parsed
 from atoll.model.export.description import ADAPTER_CONFIG, CONFIG
-from atoll.model.export.rebuild import Blueprint, check_untrained, put_trained, tensors_of
+from atoll.model.export.rebuild import DTYPE, Blueprint, check_untrained, put_trained, tensors_of
 from atoll.model.export.trained import Trained
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -185,10 +185,10 @@ def _save_model(model: Any, blueprint: Blueprint, folder: Path) -> None:
     # The trained tensors stay in fp32, and the folder loads in the job's precision by default.
     values = json.loads((folder / CONFIG).read_bytes())
     if dtype := blueprint.values.get("dtype") or blueprint.values.get("torch_dtype"):
-        values["dtype"] = dtype
+        values[DTYPE] = dtype
     values["architectures"] = blueprint.values["architectures"]  # A subclass keeps its name.
     (folder / CONFIG).write_text(json.dumps(values, indent=2) + "\n")
-    loaded = blueprint.kind.from_pretrained(folder, dtype=torch.float32)
+    loaded = blueprint.kind.from_pretrained(folder, **{DTYPE: torch.float32})
     if lost := _first_difference(tensors_of(model), loaded):
         raise MisuseError(
             f"transformers {transformers.__version__} does not load {lost} back as it was "

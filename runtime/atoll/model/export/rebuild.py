@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 import transformers
+from packaging.version import Version
 
 from atoll.errors import MisuseError
 from atoll.model.added_rows import vocabulary_in
@@ -18,6 +19,8 @@ from atoll.model.export.description import CONFIG
 from atoll.model.export.trained import Trained
 from atoll.model.tensors import buffers_of
 
+DTYPE = "dtype" if Version(transformers.__version__).release >= (4, 56) else "torch_dtype"
+"""The name of that argument of `from_pretrained`."""
 _QUANTIZATION = "quantization_config"
 
 
@@ -80,7 +83,7 @@ class Blueprint:
         model, report = self.kind.from_pretrained(
             base.name,
             config=config,
-            dtype=dtype,
+            **{DTYPE: dtype},
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             **options,
