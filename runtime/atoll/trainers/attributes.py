@@ -176,7 +176,8 @@ class _Attributes:
         if isinstance(value, torch.nn.Module):
             return any(id(one) in self._parameters for one in value.parameters())
         is_known = id(value) in self._known or id(value) in self._parameters
-        return is_known or isinstance(value, (torch.optim.Optimizer, *frames.CODE))
+        of_job = (torch.optim.Optimizer, torch.utils.data.DataLoader)
+        return is_known or isinstance(value, (*of_job, *frames.CODE))
 
 
 def _is_number(value: Any) -> bool:

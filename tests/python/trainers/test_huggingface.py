@@ -167,6 +167,21 @@ def test_early_stopping_judges_and_keeps_the_jobs_model(tmp_path):
     assert (last["step"], last["eval_loss"]) == (9, trainer.evaluate()["eval_loss"])
 
 
+def test_a_trainer_may_hold_its_prepared_loader(tmp_path):
+    from trainer_island import make_model, rows_of
+    from transformers import Trainer, TrainingArguments
+
+    class Holding(Trainer):
+        def get_train_dataloader(self):
+            self.loader = super().get_train_dataloader()
+            return self.loader
+
+    args = TrainingArguments(tmp_path, max_steps=2, report_to="none", use_cpu=True)
+    rows = rows_of(range(40))
+    trainer = Holding(make_model(), args, train_dataset=rows, callbacks=[callback_of()])
+    assert trainer.train().global_step == 2
+
+
 def test_a_feature_that_cannot_work_is_refused_at_the_start(tmp_path):
     with pytest.raises(atoll.errors.MisuseError, match="auto_find_batch_size"):
         trained(tmp_path, callback_of(), auto_find_batch_size=True)
