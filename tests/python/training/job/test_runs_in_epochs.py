@@ -69,6 +69,24 @@ def test_the_schedule_and_the_fraction_end_with_the_last_epoch(name, resume_from
         assert (fractions[-1], counts[-1] >= STEPS - 2) == (1, True)
 
 
+@pytest.mark.parametrize(("part", "warns"), [(1, True), (4, False)])
+def test_a_warm_up_that_outlasts_the_islands_first_epoch_is_named(part, warns, caplog):
+    def run(session):
+        inner = torch.optim.AdamW((model := net()).parameters(), lr=0.01)
+        outer = atoll.Auto(session, model, inner, **UNTIMED)
+        warm_up = kinds.LinearLR(inner, 0.001, total_iters=STEPS // EPOCHS // part)
+        for epoch in session.epochs(2):
+            for batch in session.batches(DATA, batch_size=BATCH):
+                loss = learn(model, inner, *batch)
+                if epoch == 0:
+                    warm_up.step()
+                outer.step(loss)
+
+    run_islands(run)
+    assert ("has left its LinearLR after 16 of 32 steps" in caplog.text) == warns
+    assert ("has left its" in caplog.text) == warns
+
+
 def test_a_limit_in_epochs_counts_those_of_a_half_done_run():
     with alone() as session:
         seen = script(SCHEDULES["torch's"], HALF, in_one_call=True)(session)

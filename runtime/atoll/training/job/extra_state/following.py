@@ -93,6 +93,8 @@ class FollowingSchedules:
                 continue  # The script may advance it between epochs, however short those are.
             one.advances, one.rests = (one.advances + 1, 0) if has_advanced else (0, one.rests + 1)
             if one.rests > _STEPS_OBSERVED:
+                if one.lag is not None:
+                    self._warn_if_cut_short(one.schedule)
                 one.lag = None
             elif one.advances == _STEPS_OBSERVED:
                 one.lag = self._lag_of(one, own_steps) if one.lag is None else one.lag
@@ -170,6 +172,16 @@ class FollowingSchedules:
                 *(passes, passes),
             )
         return 0
+
+    def _warn_if_cut_short(self, schedule: Any) -> None:
+        """A script may step a warm-up only in its first epoch, which islands divide."""
+        length, islands = getattr(schedule, "total_iters", 0), self._controller.islands
+        if islands > 1 and count_of(schedule) < length:
+            logger.warning(
+                "the script has left its %s after %d of %d steps, so the learning rate has not "
+                "reached its end; an epoch of %d islands has fewer steps, so make it shorter",
+                *(type(schedule).__name__, count_of(schedule), length, islands),
+            )
 
     def _slack(self, length: int) -> float:
         return _SAME_LENGTH * length + min(self._controller.passes, length / 8) + 2
