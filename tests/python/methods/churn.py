@@ -63,6 +63,10 @@ class Died(Exception):
     """Ends the thread of an island that has simulated its death."""
 
 
+class Record(list):
+    """A plain list of numbers would go back with its island after an outage."""
+
+
 @dataclass
 class Island:
     """The record of one island's run. `digests` has its published states, by op number."""
@@ -73,7 +77,7 @@ class Island:
     contributed: list[tuple[int, bool]] = field(default_factory=list)
     sent: dict[int, int] = field(default_factory=dict)
     """Socket bytes sent up to the end of each round, excluding state transfers."""
-    sums: list[float] = field(default_factory=list)
+    sums: list[float] = field(default_factory=Record)
     """The sum of each step's batch. A step multiplies every parameter by 1 - sum / SCALE."""
     survived: list[BaseException] = field(default_factory=list)
     error: BaseException | None = None

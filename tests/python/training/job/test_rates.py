@@ -7,6 +7,7 @@ import threading
 import pytest
 import torch
 import transformers
+from churn import Record
 from torch.optim import lr_scheduler as kinds
 
 import atoll
@@ -211,7 +212,7 @@ def by_hand(set_rate, peak=lambda island: 0.01, wait=lambda session, outer: None
     """The script returns the rates with which its optimizer has really stepped."""
 
     def script(session):
-        model, used = net(), []
+        model, used = net(), Record()
 
         class Noting(torch.optim.SGD):
             def step(self):

@@ -136,7 +136,8 @@ def test_an_island_that_missed_the_last_checkpoint_takes_a_kept_one(keep, text, 
     for rounds in (2, 4):
         run_job(method("DiLoCo"), rounds=rounds, founders=2, settings=settings)
     (missed,) = tmp_path.glob("own-b-*/round-0000000004-*")
-    shutil.rmtree(missed)
+    for one in [missed] if keep == 2 else [*missed.parent.glob("round-*")]:  # One may be spared.
+        shutil.rmtree(one)
     run_job(method("DiLoCo", quorum=1), rounds=6, founders=2, settings=settings)
     assert [line for line in caplog.messages if "this island's optimizer" in line] == [
         f"round 4 was stored without this island's optimizer, so {text}"
