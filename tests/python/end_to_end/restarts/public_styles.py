@@ -535,6 +535,9 @@ UNSEEN = {
     "train and val": {"`best_model_wts`": ("best",), "`history`": ("history",)},
 }
 """What only `session.keep` restores. The other styles carry along nothing but numbers."""
+LEFT_OVER = {("no trainer", "range"): {"`losses`": ()}}
+"""The validation of a finished epoch leaves other tensors behind. They are named, in case the
+training reads them, and excuse no difference."""
 
 
 def in_style(style: str, *, is_kept: bool, loop: str) -> Script:
@@ -543,4 +546,5 @@ def in_style(style: str, *, is_kept: bool, loop: str) -> Script:
         r"EPOCHS\((\w+), (\w+)\)", r"EPOCHS(\2, \1)" if loop == "range" else r"EPOCHS(\1)", text
     )
     text = text.replace("EPOCHS", "range" if loop == "range" else "session.epochs")
-    return Script(text=HEAD + text, excuses={} if is_kept else UNSEEN.get(style, {}))
+    excuses = ({} if is_kept else UNSEEN.get(style, {})) | LEFT_OVER.get((style, loop), {})
+    return Script(text=HEAD + text, excuses=excuses)

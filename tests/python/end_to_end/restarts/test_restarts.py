@@ -11,7 +11,7 @@ import pytest
 import restart_seeds
 from plain_idioms import IDIOMS
 from plain_loops import written
-from public_styles import HEAD, STYLES, UNSEEN, in_style
+from public_styles import HEAD, LEFT_OVER, STYLES, UNSEEN, in_style
 from restart_jobs import TRAINING, Fault, History, Job, Script
 from restart_seeds import Differs, judge, reference
 
@@ -206,7 +206,8 @@ LOOPS += [(one, "epochs") for one in STYLES]
 @pytest.mark.parametrize(("kind", "step"), [("kill", 3), ("kill", 6), ("sigterm", 2), ("join", 0)])
 @pytest.mark.parametrize(("style", "loop"), LOOPS)
 def test_a_script_of_another_style_ends_the_same(style, loop, kind, step):
-    assert outcome(in_style(style, is_kept=True, loop=loop), kind, epoch=3, step=step) == "same"
+    got = outcome(in_style(style, is_kept=True, loop=loop), kind, epoch=3, step=step)
+    assert got == ("warned" if (style, loop) in LEFT_OVER else "same")
 
 
 @pytest.mark.sampled(1)
