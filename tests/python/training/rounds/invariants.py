@@ -388,7 +388,9 @@ def fields_of(rounds) -> dict[str, object]:
             found[path] = len(value)
             for key, item in value.items() if isinstance(value, dict) else enumerate(value):
                 visit(f"{path}[{key}]", item)
-        elif isinstance(value, str | bytes | int | float | set | frozenset | range | None):
+        elif isinstance(value, set):
+            found[path] = frozenset(value)  # as it is now
+        elif isinstance(value, str | bytes | int | float | frozenset | range | None):
             found[path] = value if value == value else "nan"
         elif type(value).__module__.startswith("atoll.") and (is_part or id(value) not in visited):
             visited.add(id(value))
