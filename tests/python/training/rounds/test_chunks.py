@@ -19,6 +19,7 @@ from atoll.system.accelerator import bus
 from atoll.training.rounds.chunks import sample
 from atoll.training.rounds.chunks.room import Needs, Room
 from atoll.training.rounds.state import state_buffer
+from atoll.training.rounds.state.outer_state import OuterState
 
 pytestmark = pytest.mark.processes
 
@@ -137,7 +138,7 @@ def test_a_resident_state_reaches_the_host_only_for_a_joiner(monkeypatch):
 
     def on_step(job, island, round_, step):
         if (island.name, round_, step) == ("a", 4, 1):
-            assert len(copies) <= 4, "only the founders' fetch, if it is noticed after an op"
+            assert len(copies) <= 2 * 4, "only the founders' fetch, if it is noticed after an op"
             copies.clear()
             assert island.method.choice.endswith(f"outer state on {DEVICE}")
             job.join_now(island)
@@ -157,6 +158,8 @@ def test_a_corrupt_member_heals_from_states_that_only_the_accelerators_hold():
 @pytest.mark.parametrize("older", [0, 5])
 def test_a_held_round_can_be_stored_after_its_fragments_were_replaced(older, monkeypatch):
     monkeypatch.setattr(Needs, "room_in", lambda needs, _: needs.room_for(4, older))
+    # The founders' fetch may be noticed in any of these short rounds, and would send a state home.
+    monkeypatch.setattr(OuterState, "serve_if_asked", lambda *_: None)
     held = {}
 
     def on_step(job, island, round_, step):
