@@ -115,7 +115,8 @@ def test_a_hidden_copy_ends_the_training(method, dtype):
 @pytest.mark.parametrize(("dtype", "lr"), [(torch.float32, 0.1), (torch.bfloat16, 1e-4)])
 def test_plain_training_raises_no_alarm(sync_every, dtype, lr, caplog):
     train(net(dtype), torch.optim.AdamW, 30, loss=fit, lr=lr, sync_every=sync_every)
-    assert {one.name for one in caplog.records} <= {"atoll.model.coarse_steps"}  # true of bf16
+    rounds_steps_away = dtype is torch.bfloat16
+    assert [one.name for one in caplog.records] == ["atoll.model.coarse_steps"] * rounds_steps_away
 
 
 @pytest.mark.parametrize(("numel", "is_named"), [(1, False), (4, False), (64, True)])

@@ -169,7 +169,8 @@ def test_frozen_parameters_are_not_exchanged(ask):
 def test_lora_on_7b_fits_a_gpu_of_24_gb(ask):
     found = ask(f"--model 7B --lora 16 --gpus 1x4090 {SITES} --tokens 50M --length 512 --recompute")
     assert found["fits"]
-    assert 14 < found["memory"]["gpu_bytes"] / 2**30 < 17  # The base has 13, the outer state 1.
+    # 13 GiB are the base, and the outer state stays on the GPU.
+    assert found["memory"]["gpu_bytes"] / 2**30 == pytest.approx(16.1, abs=0.05)
 
 
 def test_an_mi250x_is_two_devices(ask):

@@ -135,11 +135,14 @@ def resident_job(on_step, **more):
 def test_a_resident_state_reaches_the_host_only_for_a_joiner(monkeypatch):
     copies, copy = [], state_buffer._copy
     monkeypatch.setattr(state_buffer, "_copy", lambda *x: copies.append(copy(*x)))
+    # The founders' fetch may be noticed in any of these short rounds, so serving starts later.
+    serve = OuterState.serve_if_asked
+    monkeypatch.setattr(OuterState, "serve_if_asked", lambda *_: None)
 
     def on_step(job, island, round_, step):
         if (island.name, round_, step) == ("a", 4, 1):
-            assert len(copies) <= 2 * 4, "only the founders' fetch, if it is noticed after an op"
-            copies.clear()
+            assert not copies
+            monkeypatch.setattr(OuterState, "serve_if_asked", serve)
             assert island.method.choice.endswith(f"outer state on {DEVICE}")
             job.join_now(island)
 
