@@ -1,1 +1,1 @@
-"""What the launcher learns of its machine and asks of it: accelerators, addresses, ports, time."""
+"""Finds this machine's accelerators and addresses, and asks it for ports and time to stop."""

@@ -108,7 +108,7 @@ class ScriptLoops:
         self.kept: dict[str, KeptVariable] = {}
         """The variables of `Session.keep`."""
         self.data: tuple[object, ...] = ()
-        """What the script has given to `Session.batches`."""
+        """The data set and the loader's options of the last call of `Session.batches`."""
         self.is_private: Callable[[], bool] = bool
         """Whether that data must stay at its site."""
         self.words = {"calls": "session", "count": "n", "steps": "outer.position.steps"}

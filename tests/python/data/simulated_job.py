@@ -50,7 +50,7 @@ class Given:
     drop_last: bool = False
     collate: Callable[[Any], Any] = list
     set_epoch: Callable[[int], object] = lambda epoch: None
-    """What the script does at the top of each epoch."""
+    """The script calls this at the top of each epoch."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -39,8 +39,8 @@ _MAX_DIGEST_BYTES = 4096
 _MAX_DIGEST_ITEMS = 64
 
 _BLOCK = 17
-"""So many samples are shuffled together. A prime shares no factor with usual periods and numbers
-of readers, and a small one keeps little in memory."""
+"""A reader shuffles blocks of this many samples. A prime shares no factor with usual periods and
+numbers of readers, and a small one keeps little in memory."""
 
 
 class ShardChanged(errors.DataError):

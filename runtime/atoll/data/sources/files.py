@@ -70,7 +70,7 @@ class _Shuffled:
         self.rows_read = 0
 
     def __iter__(self) -> Iterator[Any]:
-        # Of Python's generator only `random` gives the same numbers in every version.
+        # Python promises the same numbers in every version only for the method `random`.
         draw, buffer = random.Random(self._seed).random, list[Any]()
 
         def pick() -> Any:

@@ -107,7 +107,7 @@ class State:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Steadiness:
-    """What the first samples of a stream have shown."""
+    """Describes how a stream behaves, judged by reading its first samples repeatedly."""
 
     fields: Mapping[str, Summary] = field(default_factory=dict)
     """The summaries of the fields that are the same on every read."""

@@ -24,7 +24,7 @@ _PART = re.compile(r"round-\d{10,19}-([0-9a-f]{16})[0-9a-f]{8}")
 MAX_AHEAD = 20
 """The maximum number of whole checkpoints to keep for the sake of islands that are away."""
 MAX_AWAY = 8
-"""So many islands keep their last own state, which bounds the disk if names are not used again."""
+"""A store keeps the last own state of at most this many absent islands, to bound its size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,7 +36,7 @@ Path = tuple[Any, ...]
 MOST_ITEMS = 256
 """A longer container holds data."""
 _MOST_HOLDERS = 4000
-"""So many are searched within one variable, nearest first. That takes 30 ms."""
+"""The search enters at most this many holders within one variable, nearest first."""
 _LEAVES = (type(None), int, float, str, bytes, torch.Tensor)
 _OF_PLATEAU = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch", "_last_lr")
 

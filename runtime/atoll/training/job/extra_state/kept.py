@@ -40,7 +40,7 @@ LOOP, LARGE_OF_LOOP = "atoll.loop", "atoll.loop.large"
 """The names of the objects that `loop_state` adds to the script's."""
 
 AT_SITE = "at_site"
-"""What the state of `LOOP` has under this key goes only into the island's own checkpoint."""
+"""Only the island's own checkpoint stores this key of the state of `LOOP`."""
 
 LOADED = "atoll.loaded"
 """Under this key, `resume_from` may name the kept objects that its caller has loaded."""

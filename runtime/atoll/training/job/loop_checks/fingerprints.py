@@ -29,7 +29,7 @@ _SCALARS = (type(None), int, float, str, bytes, np.generic)
 _ARRAYS = (torch.Tensor, np.ndarray)
 _CONTAINERS = (dict, set, frozenset, *frames.SEQUENCES)
 _LEVELS, _NAMED_ITEMS = 4, 32
-"""So many levels of a variable get fingerprints of their own, unless a container is longer."""
+"""A variable's parts get their own fingerprints down to this depth, in containers this short."""
 _DEPTH, _ITEMS = 3, 8
 """A fingerprint covers so many levels, and so many items of a container."""
 
@@ -167,7 +167,7 @@ class Fingerprints:
                 yield from self._leaves(part, depth - 1)
 
     def _some_parts(self, value: Any) -> list[Any]:
-        """Of a library's object without `state_dict()` only arrays count: the rest may be times."""
+        """Takes only the arrays of a library's object that has no state; the rest may be times."""
         if isinstance(value, set | frozenset):
             return []
         if isinstance(value, _CONTAINERS):

@@ -31,7 +31,7 @@ _LARGE_STATE_BYTES = 64 << 20
 """A version of a larger state is taken away from a slow joiner, rather than exceed the planned
 memory. The joiner keeps its blocks, and fetches the interrupted ones again."""
 _MOST_REPLAYED_ROUNDS = 4
-"""So many means in two bits are an eighth of a state."""
+"""The means of this many rounds, in two bits, take an eighth of a state's bytes."""
 
 
 class Traffic(Protocol):
