@@ -106,8 +106,9 @@ def start(
     words = ["--standalone", f"--islands={islands}", f"--min-islands={islands}", "--job=zero"]
     words += [f"--nproc-per-node={processes}", f"--max-restarts={int('dies_at' in plan)}"]
     env = ENV | (env or {})
+    imported = None if plan.get("stage") == 0 else IMPORTED  # Its forks crash when they exit.
     return launched.Job(
-        folder / logs, *words, ISLAND, folder, json.dumps(plan), env=env, imported=IMPORTED
+        folder / logs, *words, ISLAND, folder, json.dumps(plan), env=env, imported=imported
     )
 
 
@@ -187,13 +188,9 @@ KILLS = {
 }
 
 
-MARKS = {
-    "trainer-3": (),
-    "plain-0": (full, pytest.mark.fresh),  # Forked processes crash at their exit with this stage.
-}
-
-
-@pytest.mark.parametrize("name", [pytest.param(one, marks=MARKS.get(one, full)) for one in KILLS])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "trainer-3" else full) for name in KILLS]
+)
 def test_a_killed_island_joins_again_and_the_export_is_the_jobs_model(folder, name):
     plan = KILLS[name]
     run(folder, steps=70, dies_at=12, returns_at=24, **plan)
