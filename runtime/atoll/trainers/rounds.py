@@ -18,6 +18,7 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from inspect import signature
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
@@ -54,8 +55,6 @@ _END = RoundBegins(-1)
 _ENDLESS = 1 << 20
 """The passes of a job that only `rounds` or early stopping ends."""
 
-_ONLY_AUTO = {"budget", "exchange_steps", "fragments", "inner_gain", "adaptive", "replay"}
-
 _UNDECLARED = Private(wait_s=60.0)
 """A script that does not know of sites waits only as long as a restart on the spot takes."""
 
@@ -76,7 +75,8 @@ class TrainerRounds:
         if rounds is not None and rounds < 1:
             raise errors.MisuseError(f"rounds must be at least 1, not {rounds}")
         if method is None and (rounds is not None or options.keys() - {"project"}):
-            method = atoll.Auto if options.keys() & _ONLY_AUTO else atoll.DiLoCo
+            of_auto, of_diloco = (signature(one).parameters for one in (atoll.Auto, atoll.DiLoCo))
+            method = atoll.Auto if options.keys() & (of_auto.keys() - of_diloco) else atoll.DiLoCo
         self.chooses = method in (None, atoll.Auto)
         """Whether the script leaves it to atoll when to exchange."""
         self._method_class = method

@@ -51,6 +51,20 @@ def passes_of(data):
 
 
 @pytest.mark.parametrize(
+    ("options", "is_auto"),
+    [
+        ({"steps": 1000}, True),
+        ({"budget": 0.1, "sync_every": 4}, True),
+        ({"project": print}, True),
+        ({"sync_every": 4}, False),
+        ({"overlap": "eager"}, False),
+    ],
+)
+def test_arguments_without_a_method_mean_diloco_unless_only_auto_has_one(options, is_auto):
+    assert TrainerRounds(None, rounds=None, settings=None, options=options).chooses == is_auto
+
+
+@pytest.mark.parametrize(
     ("loader", "rows", "shuffles"),
     [
         (DataLoader(ROWS, 4), ROWS, False),
