@@ -25,6 +25,7 @@ from atoll.control.rpc.relay_options import RelaySettings
 from atoll.control.trust.names import check_name
 from atoll.errors import ConfigError
 from atoll.system.config import (
+    SessionSettings,
     TomlTable,
     advertised_hosts,
     format_address,
@@ -265,6 +266,15 @@ def with_checkpoint_settings(request: UpRequest, env: Mapping[str, str]) -> UpRe
         for name, host in request.hosts.items()
     }
     return replace(request, hosts=hosts)
+
+
+def longest_leave_s(request: UpRequest, env: Mapping[str, str]) -> float:
+    """Returns the longest ATOLL_LEAVE_S among the default, the hosts and `env`, which local hosts
+    inherit. Raises ConfigError."""
+    name = "ATOLL_LEAVE_S"
+    envs = [{}, env, *(assignments(host.env) for host in request.hosts.values())]
+    given = ({name: one[name]} if name in one else {} for one in envs)
+    return max(load(SessionSettings, env=one).value.leave_s for one in given)
 
 
 def _parse_host(path: Path, name: str, hosts: Mapping[str, object]) -> HostTable:

@@ -44,7 +44,7 @@ from atoll_launcher.operating.orders import remove_again
 from atoll_launcher.remote import prepare, preview, unfinished, up_commands
 from atoll_launcher.remote.coordinator_process import CoordinatorProcess
 from atoll_launcher.remote.hosts import Hosts
-from atoll_launcher.remote.request import UpRequest, assignments
+from atoll_launcher.remote.request import UpRequest, assignments, longest_leave_s
 from atoll_launcher.remote.ssh_process import SSH_FAILED, SshProcess
 from atoll_launcher.remote.stored_on_hosts import StoredOnHosts, folder_of_run, store_record
 from atoll_launcher.remote.unfinished import Unfinished
@@ -61,8 +61,8 @@ KILL_AFTER_S = 20.0
 
 The remote launcher kills within 2 s; the rest allows for its interpreter and the network.
 """
-LEAVE_S = 45.0
-"""The limit for a graceful leave, which takes up to 30 s by default."""
+LEAVE_MARGIN_S = 15.0
+"""A graceful leave may take this much longer than the hosts' own limits."""
 SHUTDOWN_LINE = "SIGTERM: the islands leave"
 LIFECYCLE_WORDS = frozenset({"started", "finished", "stopped", "exited:", "starts", "is"})
 """The words that follow an island's name in a launcher's lines about its process."""
@@ -174,6 +174,7 @@ class Up:
         self._stop_message = ""
         self._has_signal = False
         self._sigterm_s: float | None = None
+        self._leave_s = longest_leave_s(request, os.environ) + LEAVE_MARGIN_S
         self._late_hosts: list[str] = []  # hosts with islands that did not leave in time
 
     async def run(self) -> sv.Finish:
@@ -353,7 +354,7 @@ class Up:
                 self._outcome.set_result(sv.Finish(code=code, message="stopped by the user"))
         elif code == STOP_SIGNALS[signal.SIGTERM] and self._sigterm_s is None:
             self._sigterm_s = now_s
-            self._feed(sv.LeaveRequested(within_s=LEAVE_S))
+            self._feed(sv.LeaveRequested(within_s=self._leave_s))
         elif self._sigterm_s is None or now_s - self._sigterm_s > 1.0:
             self._feed(sv.StopRequested(exit_code=code))
 

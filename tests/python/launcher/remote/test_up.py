@@ -22,7 +22,13 @@ from atoll_launcher.main import main
 from atoll_launcher.remote import up_commands
 from atoll_launcher.remote.hosts import Hosts, removal_reason
 from atoll_launcher.remote.preview import ports_to_open
-from atoll_launcher.remote.request import HostTable, assignments, read, with_checkpoint_settings
+from atoll_launcher.remote.request import (
+    HostTable,
+    assignments,
+    longest_leave_s,
+    read,
+    with_checkpoint_settings,
+)
 from atoll_launcher.trust.certs import issue_island, make_authority
 from launched import Launcher, atoll, processes_with, stored_in, until
 from ports import free_port
@@ -311,6 +317,12 @@ def test_a_hosts_own_checkpoint_settings_go_first(tmp_path):
     request = with_checkpoint_settings(read(write_job(tmp_path, text)), shell)
     env = assignments(request.hosts["a"].env)
     assert env == {"ATOLL_CHECKPOINT_URL": "own", "ATOLL_CHECKPOINT_KEEP": "3"}
+
+
+@pytest.mark.parametrize(("own", "shell", "longest_s"), [(120, 1, 120), (1, 90, 90), (1, 1, 30)])
+def test_a_leave_waits_for_the_host_with_the_longest_limit(tmp_path, own, shell, longest_s):
+    request = read(write_job(tmp_path, FILE.replace("A=1", f"ATOLL_LEAVE_S={own}")))
+    assert longest_leave_s(request, {"ATOLL_LEAVE_S": str(shell)}) == longest_s
 
 
 @pytest.mark.processes
