@@ -125,7 +125,7 @@ def checkpoints(facts: JobFacts) -> Iterator[Finding]:
                 level=Level.NOTE,
                 text=f"The newest checkpoint is {span(age_s)} old",
                 since_s=facts.checkpoint.at_s,
-                advice="a smaller ATOLL_CHECKPOINT_EVERY",
+                advice="set ATOLL_CHECKPOINT_INTERVAL_S=600",
             )
 
 

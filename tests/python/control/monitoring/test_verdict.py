@@ -192,6 +192,11 @@ def test_a_fault_is_named_with_its_time_and_what_to_type(fault):
     assert {one.kind for one in result.findings} <= set(KINDS)
 
 
+def test_an_old_checkpoint_gets_advice_that_keeps_the_interval_on():
+    [finding] = verdict(replace(WELL, checkpoint=Incident(at_s=NOW_S - 9000))).findings
+    assert finding.advice == "set ATOLL_CHECKPOINT_INTERVAL_S=600"
+
+
 def test_a_healthy_job_shows_its_progress_and_estimated_end():
     result = verdict(WELL)
     assert result.level is Level.WELL
