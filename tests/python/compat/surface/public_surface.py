@@ -1,6 +1,6 @@
 """Records what a release made public, and finds what the present source breaks of it.
 
-    python tests/python/compat/surface/public_surface.py CHECKOUT > tests/python/surface/VERSION.txt
+    cd tests/python/compat/surface; python public_surface.py CHECKOUT > VERSION.txt
 
 A record has a line for each signature, attribute, option and setting. It is checked in, so that the
 check also works in a clone without history. griffe reads the source and judges the signatures.
