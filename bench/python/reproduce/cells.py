@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from itertools import product
 from statistics import fmean
@@ -171,7 +171,6 @@ class Measurement:
     Attributes:
         site_loss: That of one site after as many tokens.
         waiting: For what part of its steps' time the loop would wait for the link.
-        is_aided: Whether the site has tried the `AIDS`.
     """
 
     lr: float
@@ -180,15 +179,12 @@ class Measurement:
     site_loss: float
     waiting: float
     factor: Factor
-    is_aided: bool
 
 
 class Results:
     """Finished jobs. `missing` collects the jobs that were asked for and have no result."""
 
-    def __init__(self, results: Iterable[Mapping[str, Any]], *, is_aided: bool = True) -> None:
-        """Unless it `is_aided`, the site tries none of the `AIDS`."""
-        self._aids = AIDS if is_aided else ()
+    def __init__(self, results: Iterable[Mapping[str, Any]]) -> None:
         self._by_trial = {_key(one["trial"]): one for one in results}
         self.missing: list[Trial] = []
 
@@ -212,8 +208,11 @@ class Results:
             site_loss=alone.loss,
             waiting=result["waited"] / cell.steps,
             factor=token_factor(islands, site),
-            is_aided=bool(self._aids),
         )
+
+    def seeds_of(self, cell: Cell, task: Task | None = None) -> list[Measurement]:
+        """Returns what `measure` gives for the finished seeds."""
+        return [one for seed in cell.seeds if (one := self.measure(cell, seed, task))]
 
     def best_lr(self, task: Task, steps: int) -> float | None:
         """Returns a learning rate at which one site does better than at half and at twice it."""
@@ -245,7 +244,7 @@ class Results:
         if (lr := self.best_lr(task, steps)) is None:
             return None
         best = lr, ""
-        for more, factor in (*((aid, 1) for aid in self._aids), ("", 2)):
+        for more, factor in (*((aid, 1) for aid in AIDS), ("", 2)):
             tried = lr * factor, best[1] + more
             loss, other = (self._mean_loss(task, steps, *one) for one in (best, tried))
             if loss is None or other is None:
@@ -288,38 +287,16 @@ class Results:
         return result
 
 
-class Strongest:
-    """Measures a cell against the aided site once all its jobs have run, and else the plain one."""
-
-    def __init__(self, results: Iterable[Mapping[str, Any]]) -> None:
-        results = [*results]
-        self._sites = Results(results), Results(results, is_aided=False)
-
-    def seeds_of(self, cell: Cell, tasks: Sequence[Task] = ()) -> list[list[Measurement]]:
-        """Returns the finished seeds against the site of each task, or of the cell's own."""
-        aided, plain = (
-            [
-                [one for seed in cell.seeds if (one := known.measure(cell, seed, task))]
-                for task in tasks or [cell.task]
-            ]
-            for known in self._sites
-        )
-        return aided if all(len(a) >= len(b) for a, b in zip(aided, plain, strict=True)) else plain
-
-
 def missing(cells: Iterable[Cell], results: Iterable[Mapping[str, Any]]) -> list[Trial]:
     """Returns the jobs that can run next, by seeds, and within a seed by cells."""
-    results, cells = [*results], [*cells]
+    known, cells = Results(results), [*cells]
     wanted: list[tuple[Cell, Task | None]] = [(one, None) for one in cells]
     wanted += [(one, one.rival) for one in cells if one.rival]
     wanted += [(one, one.task.with_batch(batch)) for one in cells for batch in one.batches]
-    found: list[Trial] = []
-    for known in (Results(results, is_aided=False), Results(results)):
-        for seed, (cell, task) in product(range(3), wanted):
-            if seed in cell.seeds:
-                known.measure(cell, seed, task)
-        found += [one for one in known.missing if one not in found]
-    return found
+    for seed, (cell, task) in product(range(3), wanted):
+        if seed in cell.seeds:
+            known.measure(cell, seed, task)
+    return known.missing
 
 
 def _key(trial: Mapping[str, Any]) -> str:

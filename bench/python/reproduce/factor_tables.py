@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, geometric_mean
 from typing import Any
 
-from cells import SHORTEST_STEPS, Cell, Measurement, Results, Strongest, Task
+from cells import SHORTEST_STEPS, Cell, Measurement, Results, Task
 from factor import Factor, times_sooner
 from markdown_table import markdown_table
 
@@ -15,11 +15,11 @@ from atoll.methods.auto import token_factor as law
 
 def tables(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns the tables of all that has been measured, and says how much has not."""
-    known = Strongest(results)
-    measured = [(cell, seeds) for cell in cells if (seeds := known.seeds_of(cell)[0])]
+    known = Results(results)
+    measured = [(cell, seeds) for cell in cells if (seeds := known.seeds_of(cell))]
     measured.sort(key=lambda pair: pair[1][0].rounds)
     complete = sum(len(seeds) == len(cell.seeds) for cell, seeds in measured)
-    titles = "cell | rounds | seeds | site | loss | above one site | token factor | range of seeds"
+    titles = "cell | rounds | seeds | loss | above one site | token factor | range of seeds"
     titles += " | the law's"
     parts = [
         *[f"{complete} of {len(cells)} cells have all their seeds.\n"] * (complete < len(cells)),
@@ -30,15 +30,15 @@ def tables(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
 
 def rival_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns the factors of cells against a site with their optimizer, and with their rival's."""
-    known, rows = Strongest(results), []
+    known, rows = Results(results), []
     for cell in cells:
-        own, rival = known.seeds_of(cell, [cell.task, cell.rival or cell.task])
+        own, rival = known.seeds_of(cell), known.seeds_of(cell, cell.rival)
         if own and len(own) == len(rival):
             means = [_mean([one.factor for one in seeds]) for seeds in (own, rival)]
             losses = [fmean(one.loss for one in own), fmean(one.site_loss for one in own)]
-            rows.append([cell.task.inner, str(len(own)), _site_of(own)])
-            rows[-1] += [f"{one:.3f}" for one in losses] + [*map(_shown, means)]
-    titles = "optimizer | seeds | site | loss | one site's loss | token factor | against AdamW"
+            shown = *(f"{one:.3f}" for one in losses), *map(_shown, means)
+            rows.append([cell.task.inner, str(len(own)), *shown])
+    titles = "optimizer | seeds | loss | one site's loss | token factor | against AdamW"
     return markdown_table(titles, rows)
 
 
@@ -53,18 +53,18 @@ def site_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> s
 
 def time_table(cells: Sequence[Cell], results: Iterable[Mapping[str, Any]]) -> str:
     """Returns how much sooner the islands reach their loss than one of them with its best batch."""
-    known, rows = Strongest(results), []
+    known, rows = Results(results), []
     for cell in (one for one in cells if one.batches):
         batches = cell.task.scale.batch, *cell.batches
-        found = known.seeds_of(cell, [*map(cell.task.with_batch, batches)])
+        found = [known.seeds_of(cell, cell.task.with_batch(one)) for one in batches]
         if all(len(seeds) == len(cell.seeds) for seeds in found):
             factors = [geometric_mean(one.factor.value for one in seeds) for seeds in found]
             factor, waiting = max(factors), fmean(one.waiting for one in found[0])
             sooner = times_sooner(cell.islands, factor, waiting)
             shown = f"{factor:.2f}", f"{100 * waiting:.1f} %", f"{sooner:.1f}"
             best = str(batches[factors.index(factor)])
-            rows.append([cell.name, _site_of(found[0]), best, *shown])
-    titles = "cell | site | its best batch | token factor | waiting | times sooner"
+            rows.append([cell.name, best, *shown])
+    titles = "cell | the site's best batch | token factor | waiting | times sooner"
     return markdown_table(titles, rows)
 
 
@@ -85,7 +85,6 @@ def _cell_row(cell: Cell, seeds: Sequence[Measurement]) -> list[str]:
         cell.name,
         f"{rounds:,.0f}",
         f"{len(seeds)}" + f" of {len(cell.seeds)}" * (len(seeds) < len(cell.seeds)),
-        _site_of(seeds),
         f"{loss:.3f}",
         f"{100 * (loss / site_loss - 1):.1f} %",
         _shown(mean),
@@ -99,10 +98,6 @@ def _mean(factors: Sequence[Factor]) -> Factor | None:
     bounds = {one.bound for one in factors if one.bound}
     value = geometric_mean(one.value for one in factors)
     return None if len(bounds) > 1 else Factor(value=value, bound=min(bounds, default=None))
-
-
-def _site_of(seeds: Sequence[Measurement]) -> str:
-    return "aided" if seeds[0].is_aided else "plain"
 
 
 def _shown(factor: Factor | None) -> str:

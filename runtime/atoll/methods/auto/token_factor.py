@@ -10,7 +10,7 @@ import math
 
 SCALE = 3.5
 DECAY = 0.5
-ERROR = 0.32
+ERROR = 0.37
 """The law and a measured factor differ by a ratio of at most 1 + ERROR."""
 MEASURED_ISLANDS, MEASURED_ROUNDS, MEASURED_PARAMS = (2, 4, 8), (24, 4800), 12_600_000
 """The jobs' numbers of islands, their fewest and most rounds, and their largest model."""

@@ -91,9 +91,8 @@ def test_the_time_is_against_the_sites_best_batch_and_counts_all_costs() -> None
     """In `trained` only steps count, so a quarter of the batch needs a quarter of the tokens."""
     cell = replace(SHORT, batches=(8, 4))
     results = finished([cell], lambda _: 1.25)
-    assert f"| {cell.name} | aided | 4 | 5.00 | 5.0 % | 0.6 |" in time_table([cell], results)
-    assert f"| {cell.name} | plain | 4 | 5.00 |" in time_table([cell], results[:-1])
-    assert cell.name not in time_table([cell], results[: len(results) // 4])
+    assert f"| {cell.name} | 4 | 5.00 | 5.0 % | 0.6 |" in time_table([cell], results)
+    assert cell.name not in time_table([cell], results[:-1])
 
 
 def test_the_site_gets_only_the_aids_that_help_it() -> None:
@@ -109,10 +108,7 @@ def test_the_site_gets_only_the_aids_that_help_it() -> None:
     while trials := missing([MIDDLE], results):
         results += map(aided, trials)
     assert Results(results).best_settings(MIDDLE.task, 2400) == (0.004, " +warm-up")
-    assert "| aided |" in (text := tables([MIDDLE], results))
-    assert "| 1.50 |" in text
-    assert "| plain |" in (text := tables([MIDDLE], results[:-1]))
-    assert "| 1.20 |" in text
+    assert "| 1.50 |" in tables([MIDDLE], results)
 
 
 def test_the_pictures_site_has_its_best_batch_and_ends_at_the_islands_loss() -> None:

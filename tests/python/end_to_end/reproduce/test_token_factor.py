@@ -77,12 +77,12 @@ def stored(study: str) -> list[dict]:
 
 
 def test_the_shipped_law_is_that_of_the_stored_jobs() -> None:
-    large, known = larger.outcomes(stored("larger")), cells.Strongest(stored("factor"))
+    large, known = larger.outcomes(stored("larger")), cells.Results(stored("factor"))
     assert len(large) == 2
     assert larger.fitted_scale(large) == pytest.approx(shipped.SCALE, abs=0.05)
     points = [(one.rounds, larger.ISLANDS, one.factor) for one in large]
     for cell in cells.CELLS:
-        seeds = known.seeds_of(cell)[0]
+        seeds = known.seeds_of(cell)
         factor = geometric_mean(one.factor.value for one in seeds)
         points.append((seeds[0].rounds, cell.islands, factor))
     for rounds, islands, factor in points:
