@@ -117,8 +117,8 @@ PAGES = {
     "trainers": Page(
         "Other libraries' trainers",
         (
-            "atoll.trainers.huggingface",
-            "atoll.trainers.lightning",
+            "atoll.trainers.huggingface.AtollCallback",
+            "atoll.trainers.lightning.AtollCallback",
             "atoll.trainers.accelerate.on_island",
             "atoll.trainers.accelerate.IslandLoader",
             "atoll.trainers.torchtitan.on_island",

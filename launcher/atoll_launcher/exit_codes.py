@@ -9,7 +9,8 @@ USAGE = 2
 """An option, a setting, the script, a port or a certificate is wrong. Nothing was started."""
 CANNOT_JOIN = 3
 """No coordinator answers, or it refuses the job's name or the certificate. Also a failed check of
-`atoll doctor`, and a last round that has not reached `atoll follow`."""
+`atoll doctor`, a host that `atoll up` cannot prepare, and a last round that has not reached
+`atoll follow`."""
 BELOW_MINIMUM = 4
 """Too few islands are left, or none of this launcher's has finished."""
 WORKER_FAILED = 5

@@ -17,7 +17,7 @@
         ├── NotFinite                   this island's parameters keep becoming NaN or infinite
         ├── StateUnavailable            no member holds the requested shared state
         ├── GateClosed                  an elastic island's new layout was refused; nothing changed
-        ├── CheckpointError             checkpoints exist, but none can be restored
+        ├── CheckpointError             a checkpoint cannot be stored or restored
         ├── DataError                   a data file is damaged, missing or changed
         └── SessionClosed               the session was closed, locally or by the operator
             ├── Drained                 this island left the job on request
@@ -181,7 +181,7 @@ class GateClosed(RuntimeFault):
 
 
 class CheckpointError(RuntimeFault):
-    """Checkpoints exist, but none of them can be restored."""
+    """A checkpoint cannot be stored, restored or exported."""
 
 
 class DataError(RuntimeFault):

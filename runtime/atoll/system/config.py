@@ -582,7 +582,10 @@ class SessionSettings:
         "provides it in that launcher's folder.",
     )
     checkpoint_every: int = setting(
-        10, "Rounds between two checkpoints; steps for ElasticIsland and replicas.", minimum=1
+        10,
+        "Rounds between two checkpoints; steps for ElasticIsland and replicas; not set: "
+        "checkpoint_interval_s picks among every tenth.",
+        minimum=1,
     )
     checkpoint_interval_s: float = setting(
         600.0,
