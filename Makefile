@@ -424,7 +424,7 @@ test-yaml: test-tools $(yaml_stamps) $(library_folders)  ## tools, launch files 
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers/tools $(PYTEST_ARGS)
 
 .PHONY: test-full
-test-full: test-tools $(if $(PYTEST_ARGS),,$(yaml_stamps))  ## the costly tests and cases that both leave out (PYTEST_ARGS)
+test-full: test-tools $(if $(PYTEST_ARGS),,$(yaml_stamps) $(library_folders))  ## the costly tests and cases that both leave out (PYTEST_ARGS)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m full $(SIDE_BY_SIDE) $(PYTEST_ARGS)
 	@$(if $(PYTEST_ARGS),,$(MAKE) -s test-arm)
 
