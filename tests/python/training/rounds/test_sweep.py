@@ -72,9 +72,11 @@ def test_a_transfer_may_take_twenty_rounds(tmp_path):
     [("two_bit", "checkpoint", 3), full("auto", "crash", 3), ("auto", "crash", 2)],
 )
 def test_only_the_missed_exchanges_travel(tmp_path, method, fault, islands):
+    """The island has missed rounds 4 and 5. A crash also costs it rounds 2 and 3, because an
+    accelerator's state reaches the host after rounds 1, 5, 9 and so on."""
     joined = join(tmp_path, method, fault, islands=islands, rounds=9)
     assert joined.chunks == []
-    assert 0.5 < joined.received < 0.6
+    assert 0.25 < joined.received / (4 if fault == "crash" else 2) < 0.3
 
 
 @pytest.mark.full
