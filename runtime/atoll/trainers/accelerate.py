@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from accelerate.utils import DeepSpeedSchedulerWrapper, send_to_device
+from accelerate.utils import send_to_device
+from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch.nn.parallel import DistributedDataParallel
 
 from atoll.data.batches import Limits
