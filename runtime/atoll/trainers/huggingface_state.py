@@ -34,6 +34,8 @@ _COUNTERS = (*_LOSS_COUNTERS, "current_flos", "_total_train_tokens")
 _STATE = ("global_step", "num_input_tokens_seen", "total_flos")
 _TOOLS = ("llamafactory.", "swift.", "axolotl.")
 """Their Trainers add only sums for the log. Their callbacks may hold more, and are looked into."""
+_CLOCK = ("llamafactory.train.callbacks", "LogCallback")
+"""It holds only the times that it logs."""
 _EXPORT = "derive it from transformers.trainer_callback.ExportableState, and return that in state()"
 
 
@@ -61,7 +63,9 @@ class TrainerParts:
             kept.parts[type(trainer).__name__] = attributes.undeclared(
                 trainer, kept, known, NAME_IT
             )
-        for callback in (one for one in callbacks if one is not own):
+        for callback in callbacks:
+            if callback is own or (type(callback).__module__, type(callback).__name__) == _CLOCK:
+                continue
             name, is_exported = kept.name_for(callback), isinstance(callback, ExportableState)
             if is_exported:
                 kept.parts[name] = _exported(callback)
