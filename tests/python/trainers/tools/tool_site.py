@@ -119,7 +119,7 @@ def print_losses(model, *adapters):
     held_out = [" ".join(one[:4]) for one in texts(100, seed=1)]
     ids = AutoTokenizer.from_pretrained(model)(held_out, return_tensors="pt")["input_ids"]
     for adapter in (None, *adapters):
-        is_whole = adapter is not None and (adapter / "config.json").exists()
+        is_whole = adapter is not None and not (adapter / "adapter_config.json").exists()
         loaded = AutoModelForCausalLM.from_pretrained(adapter if is_whole else model)
         loaded = PeftModel.from_pretrained(loaded, adapter) if adapter and not is_whole else loaded
         print(loaded(ids, labels=ids).loss.item())
