@@ -51,8 +51,9 @@ def load(folder: Path) -> tuple[Samples, list[dict[str, Any]]]:
     for path in sorted(folder.glob("*.json")):
         document: dict[str, Any] = json.loads(path.read_text())
         for what, values in document["found"].items():
-            # From the SIGSTOP case take only "stop"; joins and normal steps are reported for kills.
-            if what != "ended" and values and (document["case"] != "stop" or what == "stop"):
+            # Joins and normal steps count only in the case that every library runs.
+            is_extra = document["case"] != "kill" and what in ("rejoin", "pause", "normal")
+            if what != "ended" and values and not is_extra:
                 key = (what, document["replicas"], document["library"])
                 samples.setdefault(key, []).extend(values)
         if document["found"].get("ended"):
