@@ -50,8 +50,8 @@ class TrainerParts:
         """The job's best step if it is not on this disk, and the metric of the best that is."""
         callbacks = trainer.callback_handler.callbacks
         known = [trainer, trainer.model, trainer.lr_scheduler, trainer.state, *callbacks]
-        if hasattr(trainer, "accum_loss_components"):  # sentence-transformers only logs these sums
-            known.append(trainer.accum_loss_components)
+        if any(one.__module__.startswith("sentence_transformers.") for one in type(trainer).mro()):
+            known.append(getattr(trainer, "accum_loss_components", trainer))  # sums for the log
         kept.parts |= {
             "counters": Part(self._read_counters, self._load_counters),
             "best": Part(self._read_best, self._load_best),
