@@ -22,7 +22,7 @@ import atoll
 from atoll.methods.all_reduce import AllReduce
 from atoll.training.rounds import engine
 from atoll.training.rounds.outer_step import OuterStep
-from atoll.training.rounds.serving import past_steps
+from atoll.training.rounds.serving import past_steps, replays
 from atoll.training.rounds.serving.joining import lookout, sweep
 from atoll.training.rounds.state import shared
 from atoll.training.rounds.timing.scheduling import Blocking
@@ -104,6 +104,8 @@ def main():
     settings |= {"checkpoint_every": BEFORE - 2 if FAULT == "checkpoint" else 1000}
     if FAULT == "crash":  # The state is computed as on an accelerator.
         shared.device_for = lambda *_, **__: torch.device("cpu")
+    if (FOLDER / "writes-back-every-round").exists():
+        replays._MOST_REPLAYED_ROUNDS = 1
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(1000, 1000, bias=False) for _ in range(2)))
     inner = torch.optim.SGD(model.parameters(), lr=0.1)

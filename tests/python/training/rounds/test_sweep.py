@@ -72,11 +72,19 @@ def test_a_transfer_may_take_twenty_rounds(tmp_path):
     [("two_bit", "checkpoint", 3), full("auto", "crash", 3), ("auto", "crash", 2)],
 )
 def test_only_the_missed_exchanges_travel(tmp_path, method, fault, islands):
-    """The island has missed rounds 4 and 5. A crash also costs it rounds 2 and 3, because an
-    accelerator's state reaches the host after rounds 1, 5, 9 and so on."""
+    (tmp_path / "writes-back-every-round").touch()
     joined = join(tmp_path, method, fault, islands=islands, rounds=9)
     assert joined.chunks == []
-    assert 0.25 < joined.received / (4 if fault == "crash" else 2) < 0.3
+    assert 0.5 < joined.received < 0.6
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("islands", [2, 3])
+def test_a_crash_also_costs_the_rounds_that_were_not_written_back(tmp_path, islands):
+    """The island misses rounds 4 and 5, and its resident state last reached the host in round 1."""
+    joined = join(tmp_path, "auto", "crash", islands=islands, rounds=9)
+    assert joined.chunks == []
+    assert 1.0 < joined.received < 1.1
 
 
 @pytest.mark.full
