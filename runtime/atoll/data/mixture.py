@@ -13,6 +13,7 @@ from atoll.data.loading import Dataset, Following
 from atoll.data.order import Integers, mix, order_of
 from atoll.data.proportions import Proportions, quotas_of
 from atoll.data.sampling import Pass
+from atoll.data.streams.token_files import TokenFiles
 from atoll.errors import MisuseError
 
 
@@ -34,8 +35,8 @@ class Mixture:
             weights: Each source's fraction of the samples, honoured to 1 in 10,000.
 
         Raises:
-            MisuseError: A source is empty or lacks a positive weight, or the sources differ in
-                `length` or `targets`.
+            MisuseError: A source is empty or lacks a positive weight, or differs from a
+                `TokenFiles` among them in `length` or `targets`.
         """
         self._sources, given = list(sources), list(weights)
         if len(self._sources) != len(given) or not given:
@@ -48,8 +49,9 @@ class Mixture:
         self._sizes = [len(source) for source in self._sources]
         if 0 in self._sizes:
             raise MisuseError(f"source {self._sizes.index(0)} is empty")
-        shapes = {(getattr(s, "length", None), getattr(s, "targets", None)) for s in self._sources}
-        if len(shapes) > 1:
+        shapes = [(getattr(s, "length", None), getattr(s, "targets", None)) for s in self._sources]
+        has_tokens = any(isinstance(source, TokenFiles) for source in self._sources)
+        if has_tokens and any(shape != shapes[0] for shape in shapes):
             raise MisuseError("all sources of a Mixture must have the same length= and targets=")
         quotas = quotas_of(given)
         self.parts = list(zip(self._sources, quotas, strict=True))

@@ -75,12 +75,23 @@ def test_other_data_sets_are_read_one_by_one():
         data[30]
 
 
+@pytest.mark.parametrize("labels", [list, torch.tensor, np.array])
+def test_other_data_sets_may_have_their_own_length_and_targets(labels):
+    class Labelled(list):
+        def __init__(self, rows):
+            super().__init__(rows)
+            self.length, self.targets = len(rows), labels(rows)
+
+    assert [*atoll.Mixture([Labelled([1, 2]), Labelled([3, 4, 5])], [1, 1])] == [1, 2, 3, 4, 5]
+
+
 def test_invalid_sources_and_weights_are_refused(tmp_path):
     for sources, weights, reason in [
         ([range(3)], [1, 2], "1 sources and 2 weights"),
         ([range(3), range(4)], [1, 0], "must be above 0"),
         ([range(3), range(0)], [1, 1], "source 1 is empty"),
         ([files(tmp_path, "a", 50), range(9)], [1, 1], "must have the same length"),
+        ([files(tmp_path, "a", 50), files(tmp_path, "b", 50, targets=True)], [1, 1], "targets="),
     ]:
         with pytest.raises(errors.MisuseError, match=reason):
             atoll.Mixture(sources, weights)
