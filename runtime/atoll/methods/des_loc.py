@@ -16,7 +16,7 @@ import torch
 from atoll.errors import MisuseError
 from atoll.methods import traffic
 from atoll.methods.all_reduce import AllReduce
-from atoll.methods.method import Method
+from atoll.methods.method import Method, job_setting
 from atoll.methods.outer import Nesterov
 from atoll.model import remote
 from atoll.model.flat.passes import is_finite
@@ -37,6 +37,9 @@ class DesLoc(Method):
 
     A joiner copies a member's moments. Each process sends all the moments it holds, as fp32.
     """
+
+    outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
+    outer_momentum: float = job_setting("outer_momentum", "rounds.outer_step.momentum")
 
     def __init__(
         self,

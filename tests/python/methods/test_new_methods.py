@@ -70,6 +70,20 @@ def test_des_loc_averages_each_moment_at_its_own_period():
         assert [seen[name, n] for n in (1, 2, 3)] == [pytest.approx(one) for one in moments]
 
 
+def test_an_assignment_to_des_loc_changes_the_whole_job():
+    def make(session, model, inner):
+        adam = torch.optim.Adam(model.parameters())
+        return atoll.DesLoc(session, model, adam, sync_every=2, outer_momentum=0.5)
+
+    def on_step(job, island, round_, step):
+        if island.name == "b" and len(island.sums) == 1:
+            island.method.outer_lr, island.method.outer_momentum = 0.5, 0.25
+
+    job = run_job(make, rounds=3, founders=2, on_step=on_step)
+    settings = job.islands[0].method.settings
+    assert (settings["outer_lr"], settings["outer_momentum"]) == (0.5, 0.25)
+
+
 def test_the_method_in_the_manual_trains():
     page = (Path(__file__).parents[3] / "docs/internals/architecture.md").read_text()
     defined = {}
