@@ -43,7 +43,9 @@ METRICS = """\
 Every process of an island, and the coordinator, serves `/metrics` for
 [Prometheus](../operate/monitoring.md#prometheus). Discovery adds the labels `job`, `island` and
 `shard` to an island's metrics, and `peer` names the island at a link's other end. For example,
-`sum by (island) (rate(atoll_tokens_total[5m]))` gives each island's tokens a second."""
+`sum by (island) (rate(atoll_tokens_total[5m]))` gives each island's tokens a second. Only an outer
+method updates the metrics of rounds, tokens and loss, and `atoll coordinator` needs
+`--metrics-port`."""
 
 
 def rendered() -> dict[str, str]:

@@ -4,7 +4,7 @@
     ├── MisuseError (ValueError)        a mistake of the caller; retrying never helps
     │   ├── ConfigError                 an unknown setting or an invalid value
     │   ├── TensorError                 an unsupported dtype or layout
-    │   ├── LoopError                   the training loop lacks one of its calls
+    │   ├── LoopError                   the training loop lacks a call or miscounts epochs
     │   └── MismatchError               members disagree about an op (kind, size, dtype, ...)
     └── RuntimeFault (RuntimeError)     a failure of a peer, a network or a machine
         ├── CannotJoin                  coordinator unreachable, job or version mismatch
@@ -24,7 +24,7 @@
             └── JobStopped              the whole job was stopped
 
 `retryable` is true if repeating the same call may succeed. CannotJoin and Expelled also have
-`final`, which is true if the job would refuse a restarted island too.
+`final`, which is true if the island should not be restarted.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class TensorError(MisuseError):
 
 
 class LoopError(MisuseError):
-    """The training loop lacks one of its calls, so it would not learn. It is not restarted."""
+    """The training loop lacks a call, or counts other epochs than the job. It is not restarted."""
 
 
 class MismatchError(MisuseError):

@@ -43,7 +43,7 @@ from atoll_launcher.units import parse_duration
     default=1,
     show_default=True,
     metavar="N",
-    help="Inject no faults while at most N islands are left.",
+    help="Strike no island while at most N islands are left.",
 )
 @click.option("--here", is_flag=True, help="Target local islands even if the job has others.")
 @click.option("--dry-run", is_flag=True, help="List the faults of an hour, or of --duration.")

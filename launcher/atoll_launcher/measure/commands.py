@@ -76,7 +76,7 @@ def bench_allreduce(standalone: bool, islands: int | None, as_json: bool, **opti
 @bench.command("links")
 @ADDRESS
 @click.option(
-    "--measure", is_flag=True, help="Measure again, which takes seconds; at most twice a minute."
+    "--measure", is_flag=True, help="Measure again, which takes seconds; at most every 10 s."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @TLS

@@ -88,7 +88,7 @@ from atoll.system.options import PLANS
 @click.option(
     "--method",
     metavar="METHOD",
-    help="data-parallel, diloco, streaming, sparseloco or noloco.  [default: compare all]",
+    help="data-parallel, diloco, streaming, sparseloco or noloco.  [default: Auto's answer]",
 )
 @click.option("--codec", metavar="NAME", help="Wire encoding: fp32, int8, fp4, ...")
 @click.option("--plan", metavar="PLAN", help=f"All-reduce algorithm: {', '.join(PLANS)}.")
@@ -155,7 +155,7 @@ from atoll.system.options import PLANS
     "--pass-tokens", metavar="N", help="Tokens of one pass on one GPU.  [default: one sequence]"
 )
 @click.option(
-    "--vocabulary", metavar="N", help="Distinct tokens.  [default: the model's, or 128256]"
+    "--vocabulary", metavar="N", help="Distinct tokens.  [default: the model's, or by its size]"
 )
 @click.option("--recompute", is_flag=True, help="Layers recompute their activations.")
 @click.option("--ddp", is_flag=True, help="GPUs hold the whole model, without FSDP2.")

@@ -98,7 +98,7 @@ class JobTable:
     copy: str = setting(
         "", "Files and folders to copy from here into each host's dir.", check=shlex.split
     )
-    wheels: str = setting("", "Folder that `make wheel` has filled, for hosts without atoll.")
+    wheels: str = setting("", "Folder that `make wheel` has filled, installed on every ssh host.")
     min_islands: int | None = setting(
         None, "Islands needed to start the job; not set: all of them.", minimum=1
     )
@@ -123,7 +123,7 @@ class MachineTable:
         "", "Host as ssh knows it; local, or not set: this machine.", check=_check_ssh_host
     )
     ssh_options: str = setting("", "Extra ssh arguments: -p 2222 -i key.", check=shlex.split)
-    dir: str = setting("", "Working directory; not set: the login directory.")
+    dir: str = setting("", "Working directory; not set: the login one, or locally the current one.")
     python: str | None = setting(
         None,
         "Python that has atoll installed; not set: python3, or the current one on this machine.",

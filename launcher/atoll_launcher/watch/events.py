@@ -37,8 +37,8 @@ class Kind(enum.StrEnum):
     """The kinds of events, as spelled in the events file. `make docs` lists them."""
 
     LISTENING = "listening"
-    """The job can be joined. Fields: `address`, `join_address`, `job`, `log_dir`, `metrics_port`,
-    `secure`, `authority`."""
+    """The job can be joined. Fields: `address`, `job`, `log_dir`, `metrics_port`, `secure`,
+    `authority`, and with `atoll run` also `join_address`."""
     STARTED = "started"
     """This launcher has started an island. Fields: `pid` or `pids`, `attempt` (from 0), `log`."""
     EXITED = "exited"
@@ -78,7 +78,7 @@ class Kind(enum.StrEnum):
     STATE_LOST = "state_lost"
     """No island that has the job's state is left. Fields: `message`."""
     RESUMING = "resuming"
-    """New processes take up a stored job. Fields: `message`."""
+    """New processes take up a stored job, or wait for a newer state. Fields: `message`."""
     TRAINING = "training"
     """The script's next training begins. Fields: `message`."""
     CHECKPOINT = "checkpoint"
@@ -88,7 +88,7 @@ class Kind(enum.StrEnum):
     CHECKPOINT_DAMAGED = "checkpoint_damaged"
     """A damaged checkpoint was skipped. Fields: `message`, `epoch`, `peer_id`."""
     CHECKPOINT_WARNING = "checkpoint_warning"
-    """A disk is too small, or a site is ahead of the job. Fields: `message`, `epoch`, `peer_id`."""
+    """A site has a problem with its checkpoints. Fields: `message`, `epoch`, `peer_id`."""
     RESTORED = "restored"
     """A checkpoint was restored. Fields: `message`, `epoch`, `peer_id`."""
     RELAYED = "relayed"
@@ -110,7 +110,8 @@ class Kind(enum.StrEnum):
     NOTE = "note"
     """The launcher has printed a remark. Fields: `message`."""
     FINISHED = "finished"
-    """The last event. Fields: `code`, `message`, `cause`, `stored_round`, `stored_in`."""
+    """The last event. Fields: `code`, `message`, and with `atoll run` also `cause`,
+    `stored_round`, `stored_in`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

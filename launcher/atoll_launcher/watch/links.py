@@ -29,7 +29,7 @@ MATRIX_ISLANDS = 12
 """A larger matrix does not fit on a screen, so only the slowest and fastest links are listed."""
 LISTED = 10
 MEASURE_S = 120.0
-"""Timeout of a measurement. One starts at most every 30 s and takes 0.25 s per island."""
+"""Timeout of a measurement. One starts at most every 10 s and takes 0.25 s per island."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +112,7 @@ async def _fetch(
 
 async def _measure(stub: Any, before: int) -> pb.ShowLinksReply:
     """Requests a measurement, and waits until one that is newer than `before` has ended."""
-    print("measuring; islands do it in turn, twice a minute at most ...", file=sys.stderr)
+    print("measuring; islands do it in turn, at most every 10 s ...", file=sys.stderr)
     deadline = time.monotonic() + MEASURE_S
     reply: pb.ShowLinksReply = await stub.ShowLinks(
         pb.ShowLinksRequest(measure=True), timeout=CALL_TIMEOUT_S

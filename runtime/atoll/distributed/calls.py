@@ -27,8 +27,8 @@ class TorchCalls(dist.ProcessGroup):
     """Starts torch's collectives and returns a `Work` for each. `ProcessGroup` adds the members.
 
     `opts` is torch's options object; reductions also accept a `ReduceOp` there. `timeout` applies
-    to the one op. Every method raises MisuseError or TensorError for invalid arguments. If the
-    group has ended, it immediately raises the error that ended it.
+    to the one op. Invalid arguments raise ValueError, mostly as MisuseError or TensorError. A call
+    fails immediately if it needs a member that has left, or if the group has ended.
     """
 
     _timeout_ns: int

@@ -66,7 +66,7 @@ class ProcessGroup(TorchCalls):
         """Forms the group with new members. Any previous group ends, and its ops fail.
 
         Waits for all members, for at most `form_timeout_s` or the group's timeout. On failure the
-        group is closed, and DeadlineExceeded or CannotJoin names the members at fault.
+        group is closed, and DeadlineExceeded, CannotJoin or GroupBroken names those at fault.
 
         Args:
             store: The rendezvous store. Use a new prefix unless all members also took part in the
@@ -84,7 +84,7 @@ class ProcessGroup(TorchCalls):
         self._fixed = fixed
 
     def abort(self) -> None:
-        """Ends the group. Ops in flight fail on all members, and on this one with OpAborted."""
+        """Leaves at once. Ops that need this member fail on all, and here with OpAborted."""
         self._leave("aborted", fault=errors.OpAborted("this process group was aborted"))
 
     def shutdown(self) -> None:
@@ -127,7 +127,7 @@ class ProcessGroup(TorchCalls):
         return subgroup
 
     def errored(self) -> errors.AtollError | None:
-        """Returns the error that ended the group, or None while it is usable."""
+        """Returns the error that prevents collectives, or None while they work."""
         return None if self._fixed is None else self._fixed.fault
 
     def set_timeout(self, timeout: timedelta) -> None:

@@ -43,7 +43,7 @@ def load_layers(url: str, layers: Sequence[nn.Module] | nn.Module) -> int:
     Raises:
         CheckpointError: There is no complete checkpoint.
         MismatchError: The checkpoint has different layers.
-        MisuseError: The checkpoint was not written by an elastic island.
+        MisuseError: `layers` are on the meta device, or no `ElasticIsland` wrote the checkpoint.
         ConfigError: The URL is unusable.
     """
     *others, usual = _ways_to_split(layers)

@@ -83,8 +83,9 @@ class ElasticIsland:
             `tokens` gives the number of tokens in a step.
         micro_batches: The number of micro-batches per step.
         pipeline: The number of pipeline stages.
-        device, dtype: Used for computing the layers. Default to those of the model's parameters.
-            A model on the meta device is trained on an accelerator if there is one.
+        device, dtype: Used for computing the layers. Default to the model's device, and to bf16 for
+            a model in bf16 and fp32 for any other. A model on the meta device is trained on an
+            accelerator if there is one.
         optimizer: One of torch's element-wise optimizers, made from the model's parameters.
             Defaults to AdamW.
         scheduler: A torch scheduler of that optimizer. The island steps it.
@@ -101,7 +102,7 @@ class ElasticIsland:
         schedule: "1f1b" or "gpipe".
         chunks: Stages per worker (interleaved 1F1B). More chunks mean less waiting, but more
             traffic and activations.
-        timeout_s: The longest wait for another worker.
+        timeout_s: The longest wait for another worker, not counting transfers and compilation.
         outer: A method from `atoll.elastic.outer` that connects this island to others. It is
             kept for released programs; `ElasticWorkers` replaces it.
         tolerant: Admits workers whose arithmetic differs. All copies of the state stay equal, but

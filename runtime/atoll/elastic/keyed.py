@@ -71,7 +71,7 @@ def work(
 class Dropout(nn.Module):
     """Zeroes elements with probability p and scales the others by 1 / (1 - p), while training.
 
-    Raises MisuseError outside a `work` block. An elastic island opens one around each layer.
+    Raises MisuseError if it draws outside a `work` block. An island opens one around each layer.
     """
 
     is_fusable = False

@@ -45,7 +45,7 @@ def split_layers(
 
     - an nn.Sequential, including nested ones;
     - a module whose children are, in order: one or two embeddings (the second for positions), any
-      modules, one nn.ModuleList of blocks, and any modules;
+      modules, one nn.ModuleList of blocks, and at least one more module;
     - causal language models that are built like transformers' GPT-2 or Llama, also with PEFT's
       LoRA.
 

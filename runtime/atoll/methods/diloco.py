@@ -88,8 +88,9 @@ class DiLoCo(Method):
             model: The model to train.
             inner: The optimizer of the inner steps.
             sync_every: H, the number of inner steps per round.
-            outer_lr: The outer learning rate, eta. Defaults to 0.7, or to 0.4 with `overlap`,
-                which diverges at 0.7. A job that has begun keeps its own default.
+            outer_lr: The outer learning rate, eta. Defaults to 0.7, which diverges with `overlap`.
+                There it is 0.4, or a stable rate for the `outer_momentum` that is given. A job that
+                has begun keeps its own default.
             outer_momentum: The outer momentum, mu. Defaults to 0.9, or to 0.5 with `overlap` and
                 no `outer_lr`.
             overlap: "delayed" applies each averaged update one round late, which costs quality.
@@ -100,7 +101,7 @@ class DiLoCo(Method):
             feedback_eta: EControl's eta.
             allocation: Chooses a codec for each parameter at this interval, in rounds, without
                 exceeding the total error of `codec` (L-GreCo, arXiv 2210.17357).
-            delay_steps: The number of steps to keep training before waiting for the result.
+            delay_steps: The steps to train before awaiting the result, or a quorum's grace period.
             quorum: A number or a `Quorum`. An exchange starts without late islands once this many
                 have contributed, and training does not wait for its result.
             every: A duration such as "60s" after which a round ends early.
@@ -124,7 +125,7 @@ class DiLoCo(Method):
 
         Raises:
             MisuseError: The settings are invalid or conflict.
-            TensorError: A parameter is not fp32, bf16 or fp16.
+            TensorError: A trainable parameter is not fp32, bf16 or fp16.
             MismatchError: The job trains a different model or uses different settings.
             CannotJoin: The island did not enter the view in time.
         """

@@ -33,7 +33,7 @@ class LocalSGD(Method):
     it is data parallelism. Islands send outer gradients rather than parameters, so that a codec
     loses less. Traffic and the handling of joins and losses are as in `DiLoCo`.
 
-    `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
+    `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings, pending changes included.
     """
 
     outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")

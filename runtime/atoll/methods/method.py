@@ -116,7 +116,7 @@ class Method:
     def step(self, loss: torch.Tensor | float | None = None) -> None:
         """Counts one inner step, and starts or completes any exchange that is due.
 
-        After an error, the outer state is the same as before the exchange. An island that was cut
+        An exchange that fails leaves the outer state as it was before. An island that was cut
         off comes back in this call, without its unsent work (docs/operate/outages.md).
 
         Args:
@@ -137,7 +137,7 @@ class Method:
                 self.rounds.step(loss)
 
     def finish(self) -> None:
-        """Waits for the exchanges in flight and applies them. `Auto` also exchanges the steps of an
+        """Applies the exchanges in flight. `Auto`, and NoLoCo with a codec, also exchange an
         unfinished round. `Session.batches` calls it last, unless the loop ends by `break`."""
         self.rounds_feed.finish_or_halt()
 

@@ -50,10 +50,10 @@ class StreamingDiLoCo(Method):
     fragment 0's op had committed.
 
     A joiner can enter at any op, and receives the outer parameters, momentum, round and data
-    position. Until it has trained a whole round, it contributes nothing and takes the outer
-    parameters unmixed.
+    position. Without a quorum, it contributes nothing and takes the outer parameters unmixed until
+    it has trained a whole round.
 
-    `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings in effect.
+    `outer_lr`, `outer_momentum`, `codec` and `plan` hold the settings, pending changes included.
     """
 
     outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
@@ -98,8 +98,8 @@ class StreamingDiLoCo(Method):
             order: "strided" puts block l in fragment l mod P; "sequential" groups adjacent blocks.
             delay_steps: tau, below `sync_every`. It may differ between islands. Defaults to 1, or
                 to 2 with a quorum.
-            quorum: A number or a `Quorum` (docs/train/methods.md). An exchange starts without late
-                islands once this many have contributed. By default it waits for all.
+            quorum: A number or a `Quorum` (docs/train/methods.md). An exchange starts once this
+                many have contributed, and is applied when it arrives. By default it waits for all.
             mixing: alpha, in [0, 1]. Defaults to 0.5, or to 0 if `delay_steps` is 0.
             overlap: Deprecated name of `delay_steps`.
 

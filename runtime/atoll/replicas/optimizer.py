@@ -47,11 +47,11 @@ _PASS_THE_SCHEDULER = "pass it to FaultTolerantOptimizer as scheduler= and do no
 
 
 class FaultTolerantOptimizer:
-    """Wraps any torch optimizer of a `FaultTolerantDDP` model's parameters.
+    """Wraps an optimizer of a `FaultTolerantDDP` model, but no ZeRO or low-bit one.
 
     The constructor enters the view and fetches the job's parameters, buffers, optimizer state and
     step. A new job starts from this replica's state, or from the newest checkpoint if the
-    `checkpoint_...` settings name one. The oldest replica writes the checkpoints.
+    `checkpoint_...` settings name one. The oldest replica of each site stores the shared state.
 
         adamw = torch.optim.AdamW(model.parameters())
         cosine = torch.optim.lr_scheduler.CosineAnnealingLR(adamw, 1000)
@@ -80,12 +80,12 @@ class FaultTolerantOptimizer:
         Raises:
             MismatchError: The job trains a different model or uses different settings.
             CannotJoin: The island did not enter the view in time.
-            MisuseError: The optimizer's or the scheduler's state is not tensors and JSON.
+            MisuseError: An argument is unsupported, or its state is not tensors and JSON.
         """
         self.inner = inner
         """The wrapped optimizer."""
         self.skipped = 0
-        """The number of steps that all replicas skipped because the gradient was not finite."""
+        """The steps skipped since this optimizer was made, as their gradient was not finite."""
         self._ddp, self._reducer = ddp, ddp.reducer
         self._exchange = ddp.exchange
         self._session = ddp.exchange.session

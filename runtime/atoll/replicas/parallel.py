@@ -32,6 +32,7 @@ class FaultTolerantDDP(torch.nn.Module):
 
     Every replica is an island of the job. Gradients are sent in buckets, each as soon as backward
     has filled it. Backward returns with the totals when all buckets have committed in one view.
+    With `batch="fixed"`, they come at the end of `micro_batches()`.
 
     `batch` decides what happens when the number of replicas changes:
 
@@ -54,7 +55,7 @@ class FaultTolerantDDP(torch.nn.Module):
     Parameters may be any mix of fp32, bf16 and fp16. Gradients are sent and summed in fp32, and the
     total is rounded once to the parameter's dtype.
 
-    All replicas hold identical parameters and optimizer state. Buffers are averaged at each step.
+    All replicas hold identical parameters and optimizer state. Small buffers are averaged in turns.
 
     Each of N replicas sends 2 (N - 1) / N * S bytes per step, where S is 4 bytes per parameter.
     With "fixed" it sends (N - 1) * K * S, where K is the largest number of tree nodes that a
@@ -65,8 +66,8 @@ class FaultTolerantDDP(torch.nn.Module):
     sum of the received weights, or a constant for "scaled" and "fixed".
 
     A joiner takes part with weight 0 while it fetches parameters, buffers and optimizer state, and
-    then gets a slot. The others keep training meanwhile, unless replicas are sharded or the script
-    edits steps, for example by clipping gradients itself.
+    then gets a slot. The others keep training meanwhile, unless replicas are sharded, or the script
+    has its own state, such as a counter, or edits steps, for example by clipping gradients.
     """
 
     def __init__(

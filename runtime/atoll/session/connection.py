@@ -149,8 +149,8 @@ class Connection(CollectiveCalls):
     def measure_links(self) -> None:
         """Requests a new measurement of all links and returns immediately.
 
-        The islands measure in turn, which takes a few seconds and occupies each link for up to 0.7
-        s. Changed results are published with a new view, at most every 10 s.
+        The islands measure in turn. A probe occupies its link for a fraction of a second, or up to
+        8 s on a long path. Changed results are published with a new view, at most every 10 s.
         """
         self._raw_ops()
         self._client.measure_links()

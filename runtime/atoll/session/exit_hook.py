@@ -14,8 +14,8 @@ from atoll.errors import CannotJoin, Drained, Expelled, JobStopped, StateUnavail
 EXIT_DRAINED = 0
 """The island has left as it was asked to."""
 EXIT_NO_RESTART = 3
-"""The island must not be restarted: it was revoked, killed or refused for its certificate, or has
-given up waiting for the coordinator."""
+"""The island must not be restarted: it was revoked, killed, removed as an outlier or refused for
+its certificate, has given up on the coordinator, sees none of its GPUs, or cannot run as set up."""
 EXIT_MAY_RESTART = 1
 """The island was expelled or stopped, or has lost the job's state or its coordinator. It may rejoin
 if it is restarted, as after any other error."""

@@ -69,7 +69,7 @@ def decode_exactly(data: bytes, encoding: str | None = None) -> str:
 
 
 def check_utf8(data: bytes) -> None:
-    """Raises like `decode_exactly` unless a text is UTF-8, without making a copy of all of it."""
+    """Raises like `decode_exactly` unless a text is UTF-8 (never copied) or marked UTF-16/32."""
     decoder = codecs.getincrementaldecoder("utf-8")()
     try:
         for at in range(0, len(data), _CHUNK_BYTES):

@@ -380,7 +380,7 @@ class Supervisor:
         if self._job_complete:
             return "the job is complete"
         if _LOOP_ERROR in event.error:
-            return "its loop lacks a call, which a restart cannot fix"
+            return "its loop lacks a call or miscounts epochs, which a restart cannot fix"
         if _UNREADABLE in event.error:
             return "no island can read the data, which a restart cannot fix"
         if self._max_restarts == 0:

@@ -24,10 +24,10 @@ REFUSALS = (
 
 silent: It disconnected without sending data, as port scanners and health checks do.
 timeout: It sent nothing for 5 s.
-plaintext: It did not use TLS.
+plaintext: It used neither TLS nor gRPC.
 old_tls: It used TLS 1.2 or older.
 tls: The handshake failed in another way.
-no_certificate: It has no certificate.
+no_certificate: It has no certificate, or it made a gRPC call without TLS.
 authority: Its certificate is from another authority, or it rejected the coordinator's.
 expired: A certificate is not valid by one side's clock.
 job: Its certificate is another job's.

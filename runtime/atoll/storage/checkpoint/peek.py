@@ -22,6 +22,6 @@ def stored_values(url: str | None) -> Mapping[str, Any]:
 
 
 def stored_method(url: str | None) -> str | None:
-    """Returns the name of the method that wrote the newest checkpoint at `url`, if any."""
+    """Returns the name of the method that wrote the newest whole checkpoint at `url`, if any."""
     name: str | None = stored_values(url).get("identity", {}).get("method")
     return name

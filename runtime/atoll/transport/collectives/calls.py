@@ -133,7 +133,7 @@ class CollectiveCalls(ABC):
             rounding: The codec's rounding: nearest, or stochastic with `seed`.
             weight: An average is sum(weight * source) / sum(weight) over the members. With any
                 `op`, a member of weight 0 contributes nothing and only receives the result. If all
-                weights are 0, the result is 0, or 1 for a product.
+                weights are 0, the result is the identity of `op`, such as 0, 1 or, for min, inf.
             note: A 64-bit value for the other members. `Handle.outcome.notes` lists the notes by
                 rank, as `Handle.outcome.weights` lists the weights.
             memo: Up to 64 KiB for the other members, listed in `Handle.outcome.memos`. That list is
@@ -219,7 +219,7 @@ class CollectiveCalls(ABC):
         """Returns this member's range of a `reduce_scatter` of `count` elements in view `epoch`.
 
         Rank r of N has elements count*r//N to count*(r+1)//N; with a codec the bounds are rounded
-        down to multiples of 256.
+        down to multiples of 256, except that the last part ends at `count`.
         """
         from atoll import _core
 
@@ -396,7 +396,7 @@ class CollectiveCalls(ABC):
                 does.
             root: A rank, which binds the op to one view, or a peer id, which lets the op run again
                 if another member is lost. Losing the root fails the op with PeerLost.
-            epoch: See `all_gather`.
+            epoch: See `all_gather`. It applies only if `root` is a rank.
         """
         check_tensor("tensor", tensor)
         out = target_of("tensor", tensor, target)
