@@ -67,7 +67,8 @@ with atoll.join() as session:
         inner.step()
         inner.zero_grad()
         outer.step()
-    print("sites:", len(outer.ledger.roster.sites))
+    if not session.leaving:
+        print("sites:", len(outer.ledger.roster.sites))
 """
 
 
@@ -101,7 +102,8 @@ def test_a_machine_that_has_lost_its_name_comes_back_under_another(certs, tmp_pa
     def machine(name):
         (folder := tmp_path / name).mkdir(exist_ok=True)
         (folder / "train.py").write_text(SCRIPT.replace("epochs=1, private=True", "epochs=9"))
-        env = os.environ | {"ATOLL_TOKEN": token}
+        # Without the first one's checkpoint, the second machine may have to wait for it.
+        env = os.environ | {"ATOLL_TOKEN": token, "ATOLL_CHECKPOINT_URL": str(tmp_path / "stored")}
         return Job(folder, "--join", address, "train.py", cwd=folder, env=env)
 
     def name_of(job):
