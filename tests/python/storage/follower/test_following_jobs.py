@@ -1,5 +1,6 @@
 """Followers of real jobs, whose rounds the tests release one by one."""
 
+import contextlib
 import json
 import os
 import re
@@ -25,6 +26,7 @@ from atoll.control.pb import control_pb2 as pb
 from atoll.control.pb.control_pb2_grpc import CoordinatorStub
 from atoll.control.rpc.channel import CHANNEL_OPTIONS
 from atoll.control.trust.identity import Identity, channel_credentials, channel_options
+from ports import free_port
 
 pytestmark = pytest.mark.processes
 
@@ -175,8 +177,16 @@ def assert_may_only_follow(address, identity):
 
 @pytest.mark.full
 def test_a_frozen_follower_holds_up_no_round_and_is_told_what_it_has_missed(tmp_path):
-    job, address = start(tmp_path, "--islands=1")
-    with job, Command(tmp_path, address) as follower:
+    """The coordinator outlives the job. Otherwise its last news may be lost with the connection."""
+    address = f"127.0.0.1:{free_port()}"
+    serves = ["-m", "atoll_launcher", "coordinator", f"--listen={address}"]
+    allow(tmp_path, 1)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(hub := forked.start(serves, log=tmp_path / "coordinator.log"))
+        stack.callback(hub.kill)
+        words = f"--join={address}", SCRIPT, tmp_path
+        job = stack.enter_context(launched.Job(tmp_path / "logs", *words, cwd=tmp_path))
+        follower = stack.enter_context(Command(tmp_path, address))
         follower.until_round(1)
         follower.process.send_signal(signal.SIGSTOP)
         allow(tmp_path, 10)
