@@ -36,6 +36,7 @@ class DesLoc(Method):
     """Runs `LocalSGD`, and periodically averages the moments of an Adam-like inner optimizer.
 
     A joiner copies a member's moments. Each process sends all the moments it holds, as fp32.
+    `outer_lr` and `outer_momentum` hold the settings, pending changes included.
     """
 
     outer_lr: float = job_setting("outer_lr", "rounds.outer_step.lr")
