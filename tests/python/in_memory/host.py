@@ -301,7 +301,11 @@ def _is_harness(file: str, _is_library=frames._is_library) -> bool:
 
 
 def _parts_unless_shared(holder, _parts_of=frames.parts_of) -> dict:
-    file = getattr(sys.modules.get(type(holder).__module__), "__file__", None) or ""
+    kind = type(holder)
+    module = sys.modules.get(kind.__module__)
+    if kind.__module__ == "__main__" and not hasattr(module, kind.__qualname__.partition(".")[0]):
+        return _parts_of(holder)  # A simulated script has the name of the running program.
+    file = getattr(module, "__file__", None) or ""
     is_shared = file.startswith(_TESTS) and _is_harness(file) and not hasattr(holder, "state_dict")
     return {} if is_shared else _parts_of(holder)
 
