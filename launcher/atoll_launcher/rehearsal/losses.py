@@ -94,8 +94,8 @@ def _check_reward(steps: Sequence[Record], together: Sequence[Record]) -> Check:
         return skip(NAME, f"the reward goes {course}, which is within its noise")
     if len(_losses(together)) < _LEAST_STEPS:
         return ok(NAME, f"the reward rises {course}")
-    reached, end = together[-1]["step"], _last(_losses(together))
-    same = _losses([one for one in steps if one["step"] <= reached])
+    reached, end = together[-1]["step"] + 1, _last(_losses(together))
+    same = _losses([one for one in steps if one["step"] < reached])
     goal = _last(same if len(same) >= _LEAST_STEPS else alone)
     text = f"the reward rises {course}, and is {0 - end.mean:.3g} after {reached} on islands"
     if end.is_above(goal, margin=(1 - _KEPT_GAIN) * (first.mean - goal.mean)):
@@ -138,10 +138,10 @@ def _too_few(evidence: Evidence, text: str, remedy: str) -> Check:
 def _on_islands(
     evidence: Evidence, steps: Sequence[Record], together: Sequence[Record], course: str
 ) -> Check:
-    reached = together[-1]["step"]
+    reached = together[-1]["step"] + 1  # A record counts the steps before it.
     alone = _losses(steps)
     # The islands are compared with the script alone after as many steps, if it has come so far.
-    same = _losses([one for one in steps if one["step"] <= reached])
+    same = _losses([one for one in steps if one["step"] < reached])
     first, goal = _first(alone), _last(same if len(same) >= _LEAST_STEPS else alone)
     end = _last(_losses(together))
     text = f"falls {course}, and to {end.mean:.4g} in {reached} on islands"

@@ -2,6 +2,7 @@
 
 import math
 import random
+import re
 from dataclasses import replace
 
 import pytest
@@ -145,6 +146,7 @@ def test_a_sound_run_passes_with_its_figures():
     found = lines(run())
     assert not_ok(run()) == {}
     assert result_of(judge(run())) == "passed"
+    assert re.search(r"in 90 steps alone, and to \S+ in 95 on islands", found["loss"].text)
     assert found["kill"].figures == {"back_s": 6, "rejoin_s": 2}
     assert found["stop"].figures == {"checkpoint_s": 0.5, "checkpoint_bytes": 12e6}
     assert found["step"].figures == pytest.approx({"step_s": 0.9, "added_s": 0.01})
