@@ -24,6 +24,7 @@ from atoll_launcher.islands.starting.run_request import (
     environment_of,
     invocation_of,
 )
+from atoll_launcher.islands.supervision.supervisor import ANOTHER_EXPERIMENT
 from atoll_launcher.machine.accelerator_shares import AcceleratorShares
 from atoll_launcher.trust.access import Access
 from atoll_launcher.watch import ended_jobs
@@ -71,6 +72,7 @@ class Trainings:
         end = job.ending.conclusion(outcome, left.standing)
         shortfall = "" if outcome.code == exit_codes.NOT_STORED else left.shortfall
         is_barred = is_revoked(end.islands) and not left.standing.has_result
+        is_barred |= ANOTHER_EXPERIMENT in why  # The error says how to go on.
         advice = [] if is_barred else left.advice(invocation_of(request, self.access), plan.move())
         return Ended(
             conclusion=end,

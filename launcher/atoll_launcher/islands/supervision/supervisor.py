@@ -21,10 +21,11 @@ from atoll_launcher.islands.supervision import supervisor_events as sv
 
 BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
+ANOTHER_EXPERIMENT = "the stored run is another experiment"
 _LASTING = {
     "atoll.errors.LoopError: ": "its loop lacks a call or miscounts epochs",
     "; no island can read it": "no island can read the data",
-    "the stored run is another experiment": "it has found another experiment",
+    ANOTHER_EXPERIMENT: "it has found another experiment",
     "the script has changed the frozen parameter": "the islands' models have drifted apart",
 }
 """The faults that a restart cannot fix, by the words of their errors."""
