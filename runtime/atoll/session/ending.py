@@ -90,6 +90,10 @@ class Ending:
         self._thread.start()
         atexit.register(self._at_exit, os.getpid())
 
+    @property
+    def is_watching(self) -> bool:
+        return self._thread is not None
+
     def stepped(self) -> None:
         """Records a training step, to know how soon the next one is due."""
         now_s = time.monotonic()
@@ -217,10 +221,10 @@ class Ending:
                 self._sent, self._sent_s = status, now_s
 
 
-def tell_passing(settings: SessionSettings, island: str) -> None:
-    """Tells the launcher of a training that is over, whose session it hears nothing else of."""
+def tell_once(settings: SessionSettings, status: SaveStatus) -> None:
+    """Tells the launcher of a session that takes no checkpoints, which sends no other status."""
     if settings.launcher_socket and (link := _connect(settings.launcher_socket)):
-        status = statuses.SaveStatus(island=island, training=settings.training or 1, is_over=True)
+        status = replace(status, shard=settings.shard, training=settings.training or 1)
         with link, contextlib.suppress(OSError):
             link.send(statuses.encode(status))
 

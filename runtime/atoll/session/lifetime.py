@@ -27,7 +27,7 @@ from atoll.session.client import identity_of
 from atoll.session.comeback import Comeback
 from atoll.session.connection import Connection
 from atoll.session.data_calls import DataCalls
-from atoll.session.ending import Ending, tell_passing
+from atoll.session.ending import Ending, tell_once
 from atoll.session.floor import Floor
 from atoll.session.graceful_shutdown import (
     SIGNALLED,
@@ -46,6 +46,7 @@ from atoll.session.siblings import Sibling
 from atoll.session.stranded import Stranding
 from atoll.session.trainings import Training
 from atoll.session.wind_down import WindDown
+from atoll.storage.checkpoint.status import SaveStatus
 from atoll.storage.publisher.publisher import Publisher
 from atoll.system.config import SessionSettings
 from atoll.transport.state.holders import HolderTracker
@@ -98,7 +99,7 @@ class Lifetime(Connection):
         )
         self._checkpoints.only_reads = self.training.is_over
         if self.training.is_over:
-            tell_passing(settings, self.island)
+            tell_once(settings, SaveStatus(island=self.island, is_over=True))
         self._stranding = Stranding(
             settings, self.activity, store=self._ending.store, end=self._client.end
         )
@@ -291,6 +292,9 @@ class Lifetime(Connection):
             self._checkpoints.close(has_finished=reason is Departure.FINISHED)
             is_stopped = self.wind_down.is_stopped
             self._publisher.close(hands_over=reason is Departure.FINISHED or is_stopped)
+            reached = self._reporter.now.round
+            if reached and not (self._ending.is_watching or self.training.is_over):
+                tell_once(self.settings, SaveStatus(island=self.island, unsaved_round=reached))
             failure = self._ending.close(runs_on=is_success(error))
             if not is_stopped:
                 atexit.unregister(self._report_stop)

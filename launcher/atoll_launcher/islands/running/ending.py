@@ -133,8 +133,11 @@ class Ending:
         is_present = status is not None and status.training <= self._saves.newest.training
         is_asked = stopping.is_leaving or stopping.is_job_stopped
         has_trained = self._has_finished and not (is_asked or self._saves.newest.is_over)
-        knows_round = any(one.round for one in self._saves.statuses)  # It takes checkpoints.
-        return self._history.is_unedited and has_trained and is_present and knows_round
+        return self._history.is_unedited and has_trained and is_present and self._last_round > 0
+
+    @property
+    def _last_round(self) -> int:
+        return max((one.round or one.unsaved_round for one in self._saves.statuses), default=0)
 
     def _is_lost(self, island: str) -> bool:
         return self._islands[island].state is IslandState.LOST
@@ -182,11 +185,10 @@ class Ending:
         status, stopping = self._observer.last_status, self._stopping
         if status is None:
             return Standing()
-        rounds = [self._saves.newest.stored_round, *(one.round for one in self._saves.statuses)]
         return standing_of(
             status,
             self._islands.keys(),
-            held=max(rounds),
+            held=max(self._saves.newest.stored_round, self._last_round),
             is_answered=self._observer.is_answered or is_revoked(self._islands.values()),
             is_stopped=stopping.is_job_stopped or bool(self._plan.hosts and stopping.reason),
             has_finished=self._has_finished,

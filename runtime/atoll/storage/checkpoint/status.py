@@ -23,6 +23,7 @@ class SaveStatus:
     Attributes:
         is_over: Whether it only passes through its `training`.
         round: The last committed round that it holds, or 0.
+        unsaved_round: The round with which it has ended, if it takes no checkpoints.
         generation: The number of the last rollback before that round, or 0.
         stored_round: The newest round of this run that it knows to be whole, at `url`.
         is_split: Whether some parts of that checkpoint are on other machines' disks.
@@ -44,6 +45,7 @@ class SaveStatus:
     training: int = 1
     is_over: bool = False
     round: int = 0
+    unsaved_round: int = 0
     generation: int = 0
     stored_round: int = 0
     url: str = ""

@@ -64,6 +64,7 @@ def test_a_finished_run_is_fetched_and_never_taken_for_another_experiment(tmp_pa
         assert (other.code, other.of("end")) == (5, [])
         assert words in other.output.splitlines()[-1]
         assert "set another ATOLL_CHECKPOINT_URL" in other.output.splitlines()[-1]
+        assert "to resume" not in other.output
     assert folder.run(Command(rate=0.2)).code == 5, "nor when it is typed again"
     again = folder.run(Command())
     assert again.of("end")[0]["weights"] == first.of("end")[0]["weights"]
@@ -89,20 +90,22 @@ def test_a_job_fails_whose_publisher_is_lost_after_the_training(tmp_path):
     assert "was lost before it had published" in ended.output
 
 
-def test_a_site_fails_whose_script_ends_before_the_job(tmp_path):
+@pytest.mark.parametrize("flags", [(), ("--no-local-checkpoints",)])
+@pytest.mark.parametrize(("other_steps", "code"), [(20, 5), (120, 0)])
+def test_a_site_fails_if_its_script_ends_before_the_job(tmp_path, flags, other_steps, code):
     def site(name, steps, *options):
         env = os.environ | {"TRAITS": "", "NOTES": str(tmp_path / "notes"), "STEPS": str(steps)}
-        words = tmp_path / name, *options, SCRIPT, 1, 0.3
+        words = tmp_path / name, *options, *flags, SCRIPT, 1, 0.3
         return launched.Job(*words, cwd=tmp_path, env=env, imported=IMPORTED)
 
     address = f"127.0.0.1:{free_port()}"
     with (
         site("host", 120, "--standalone", "--min-islands=2", f"--listen={address}") as host,
-        site("other", 20, f"--join={address}") as other,
+        site("other", other_steps, f"--join={address}") as other,
     ):
         codes = [one.process.wait(200) for one in (host, other)]
-    assert codes == [0, 5], host.log() + other.log()
-    assert "has not saved the job's model" in other.log().splitlines()[-1]
+    assert codes == [0, code], host.log() + other.log()
+    assert ("has not saved the job's model" in other.log().splitlines()[-1]) == bool(code)
 
 
 def test_a_slow_callback_is_no_hang(tmp_path):
