@@ -21,8 +21,16 @@ if TYPE_CHECKING:
 class StepBatches:
     """It acts only in steps that have another number of batches than the script's."""
 
-    def __init__(self, trainer: Trainer, rounds: TrainerRounds, overrides: Overrides) -> None:
+    def __init__(
+        self,
+        trainer: Trainer,
+        rounds: TrainerRounds,
+        overrides: Overrides,
+        validated_at: Callable[[], int],
+    ) -> None:
+        """`validated_at` returns the step of the last validation."""
         self._trainer, self._rounds, self._loop = trainer, rounds, trainer.fit_loop.epoch_loop
+        self._validated_at = validated_at
         self._alone, self._first = trainer.accumulate_grad_batches, 0
         self._is_changed, self._epoch_batches = False, trainer.fit_loop.max_batches
         overrides.set(trainer, "accumulate_grad_batches", self._alone)
@@ -64,7 +72,8 @@ class StepBatches:
         return make(index, *more)
 
     def _validates(self, is_due: Callable[..., bool], *args: Any) -> bool:
-        """Validates at a step's end if that is due at any of its batches."""
+        """Validates only between steps. What is due within a step comes before it, where the
+        weights are the same, or else after it."""
         trainer, loop = self._trainer, self._loop
         if not self._is_changed:
             return is_due(*args)
@@ -74,5 +83,9 @@ class StepBatches:
         count = (
             loop.batch_progress.total.ready if trainer.check_val_every_n_epoch is None else ready
         )
-        is_passed = bool(every) and count % every < ready - self._first
-        return is_due(*args) or (is_passed and bool(loop._should_check_val_epoch()))
+        if not (every and loop._should_check_val_epoch()):
+            return is_due(*args)
+        step, since = trainer.global_step, count % every
+        coming = 0 if step == trainer.max_steps else min(self._alone, self._epoch_batches - ready)
+        is_missed = since < ready - self._first and self._validated_at() != step - 1
+        return is_due(*args) or bool(every - since < coming or is_missed)

@@ -253,7 +253,9 @@ class AtollCallback(Callback):
         self._overrides.set(
             loop.epoch_loop, "_num_ready_batches_reached", lambda: batches.is_last_batch
         )
-        self._batches = StepBatches(trainer, self.rounds, self._overrides)
+        self._batches = StepBatches(
+            trainer, self.rounds, self._overrides, lambda: self._validated_at
+        )
         roster, accumulate = self.rounds.method.ledger.roster, trainer.accumulate_grad_batches
         pass_steps = roster.pass_steps if roster else 0
         self._is_as_alone = 0 <= pass_steps * accumulate - loop.max_batches < accumulate
