@@ -2,7 +2,7 @@
 
 The check reads a miniature of the script's stream in both ways, to its end. The miniature has the
 script's object with all its attributes, operators and functions, but few files of few rows. Those
-repeat the stream's first rows, so that no process reads a shuffle's buffer or a long `skip` for it.
+repeat rows that have been read already, so that no process reads a shuffle's buffer for it.
 
 Thread: the user's.
 """
@@ -88,11 +88,13 @@ def _shrink(leaf: Node, count: int, length: int, heads: trees.Heads) -> None:
     """Leaves a leaf `count` files of `length` rows."""
     real, by_table = copy.copy(leaf), bool(leaf.iter_arrow)
     leaf.kwargs = {k: v[:count] if isinstance(v, list) else v for k, v in leaf.kwargs.items()}
-    files = trees.arguments_of(leaf)
-    numbers = {identity_of(None, one): at for at, one in enumerate(files)}
+    numbers = {identity_of(None, one): at for at, one in enumerate(trees.arguments_of(leaf))}
+
+    def is_unread(arguments: dict[str, Any]) -> bool:
+        return identity_of(trees.reader_of(real), arguments) not in heads
 
     def first_rows() -> Iterator[tuple[object, Any]]:
-        for arguments in files:
+        for arguments in sorted(trees.arguments_of(real), key=is_unread)[:count]:
             with contextlib.suppress(Exception):  # The file's reader reports the error.
                 for key, item in trees.through(heads, real, arguments):
                     rows = (item.slice(at, 1) for at in range(len(item))) if by_table else [item]
