@@ -72,6 +72,8 @@ class Pair(Job):
             while outer.round < ROUNDS:
                 outer.step()
                 if outer.just_synced and device == "cuda":
+                    # The other island's join causes one write-back, at the next sample otherwise.
+                    outer.rounds.server.serve_if_asked()
                     island.rounds[outer.round] = island_costs.counts_after_round(outer)
             outer.finish()
 
