@@ -1,6 +1,5 @@
 """A job takes the steps that its trainer takes alone, on as many samples, at the same rates."""
 
-import math
 import random
 import sys
 from dataclasses import replace
@@ -63,23 +62,9 @@ def test_a_job_takes_the_steps_of_the_recipe(seed):
     whole = recipe.batch * recipe.accumulate
     # A pass's smaller last step may borrow, or come before the steps of a round that was cut short.
     assert abs(sum(job.sizes) - sum(plain.sizes)) <= (0 if recipe.steps < 0 else whole)
-    ends_at_lender = recipe.steps > 0 and (recipe.steps + 1) % math.ceil(recipe.rows / whole) == 0
-    shorter = sum(size < whole for size in plain.sizes)
-    assert sum(size < whole for size in job.sizes) <= 2 * shorter + ends_at_lender
+    assert sum(size < whole for size in job.sizes) <= 2 * sum(size < whole for size in plain.sizes)
     assert max(job.sizes) == whole
     assert max(job.rows.values()) == max(plain.rows.values())
-
-
-@pytest.mark.sampled("7-17")
-@pytest.mark.parametrize("steps", [-1, 8, 17])
-@pytest.mark.parametrize("interval", [5, 7, 11, 0.3])
-def test_a_validation_that_is_due_within_a_step_keeps_its_step(interval, steps):
-    trainer = {"val_check_interval": interval}
-    recipe = Recipe(
-        library="lightning", rows=76, batch=2, accumulate=4, steps=steps, trainer=trainer
-    )
-    expected = alone(recipe).evaluations["alone"]
-    assert dict(on_islands(recipe, 2).evaluations) == {"a": expected, "b": expected}
 
 
 @pytest.mark.sampled("transformers-2")

@@ -26,7 +26,6 @@ def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     tokens, sent, loss = auto["curve"][-1]
     assert 60 * 16 * 16 == plain["curve"][-1][0] <= tokens < 61 * 16 * 16
     assert loss < 0.7 * auto["curve"][0][2]
-    sent -= auto["curve"][0][1]  # The island that happens to found the job has sent its state.
     assert 0 < sent < 60 * 2 * auto["parameters"] / 25
     assert "| auto-2 |" in page.read_text()
     assert "after" in page.read_text()
