@@ -2,7 +2,7 @@
 
 The check reads a miniature of the script's stream in both ways, to its end. The miniature has the
 script's object with all its attributes, operators and functions, but few files of few rows. Those
-repeat rows that have been read already, so that no process reads a shuffle's buffer for it.
+repeat a file's first rows, if possible of one that is open, so no shuffle's buffer is read for it.
 
 Thread: the user's.
 """
