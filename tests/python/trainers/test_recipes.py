@@ -67,6 +67,18 @@ def test_a_job_takes_the_steps_of_the_recipe(seed):
     assert max(job.rows.values()) == max(plain.rows.values())
 
 
+@pytest.mark.sampled("7-17")
+@pytest.mark.parametrize("steps", [-1, 8, 17])
+@pytest.mark.parametrize("interval", [5, 7, 11, 0.3])
+def test_a_validation_that_is_due_within_a_step_keeps_its_step(interval, steps):
+    trainer = {"val_check_interval": interval}
+    recipe = Recipe(
+        library="lightning", rows=76, batch=2, accumulate=4, steps=steps, trainer=trainer
+    )
+    expected = alone(recipe).evaluations["alone"]
+    assert dict(on_islands(recipe, 2).evaluations) == {"a": expected, "b": expected}
+
+
 @pytest.mark.sampled("transformers-2")
 @pytest.mark.parametrize("islands", [2, 3])
 @pytest.mark.parametrize("library", LIBRARIES)
