@@ -7,7 +7,8 @@ speeds, and take turns where they cannot be equal. Three things make a step diff
 - A lost island's steps have counted without its samples. Those are *owed*, and the next steps make
   up for them, so that a pass ends at the same step. What its last round loses needs further steps,
   which the job does not count.
-- A pass's last step borrows from the one before it, if it would leave an island out.
+- A pass's last step borrows from the one before it, if it would leave an island out. If the job is
+  known to end before that step, the step neither borrows nor is assigned.
 
 All members compute this, so it uses only integers.
 """
@@ -78,12 +79,17 @@ def following(division: Division | None, plan: Plan, *, has_trained: bool) -> Di
 
 
 def divided(
-    division: Division, takers: Sequence[Taker], left: Mapping[int, int] | None, steps: int
+    division: Division,
+    takers: Sequence[Taker],
+    left: Mapping[int, int] | None,
+    steps: int,
+    ends_after: int | None = None,
 ) -> tuple[list[Sizes], Division]:
     """Returns each island's sizes in a round of at most so many steps, and the next division.
 
     `left` has the samples that each site has left in this pass, and is None for streams. Sites get
-    parts in proportion to those, so that all end the pass together.
+    parts in proportion to those, so that all end the pass together. `ends_after` counts the steps
+    from this round's start to the job's end.
     """
     if not takers:
         return [], division
@@ -94,11 +100,14 @@ def divided(
     rooms = {site: _ENDLESS if left is None else left[site] for site in sites}
     parts, owed = _Parts(takers, rooms, division.turn), min(division.owed, sum(rooms.values()))
     overruns = division.overruns
-    for _ in range(steps):
+    for step in range(steps):
         regular = sum(rooms.values()) - owed
         steps_left, due = -(-regular // size), min(size, regular)
         lacking = _rounded_up(max(0, least - (regular - size)), max(units))
-        if steps_left == 2 and len(takers) > 1 and size - lacking >= least:
+        is_cut_off = len(takers) > 1 and ends_after is not None and step + steps_left > ends_after
+        if steps_left == 1 and is_cut_off:  # It would move up if an earlier round ended early.
+            break
+        if steps_left == 2 and len(takers) > 1 and size - lacking >= least and not is_cut_off:
             due -= lacking
         more = max(size // 2, -(-owed // steps_left)) if steps_left else size
         if not (taken := parts.add_step(due + min(owed, _rounded_up(more, max(units))))):

@@ -237,18 +237,22 @@ def _unused(ledger: Ledger) -> Spans:
 
 
 def assigned(
-    ledger: Ledger, members: Sequence[bytes], speeds: Mapping[bytes, int] | None = None
+    ledger: Ledger,
+    members: Sequence[bytes],
+    speeds: Mapping[bytes, int] | None = None,
+    steps_left: int = 0,
 ) -> Ledger:
     """Gives each member its share of the next round, in whole optimizer steps.
 
     The end of a pass is divided evenly if possible. Otherwise it is divided in whole steps, and a
     member may get nothing. The previous round must be settled. With `lead` this assigns the round
     after the next one; the first call assigns both. `speeds` are those of slow members, in percent.
+    `steps_left` are the job's steps after the last settled round; less than 1 if they are unknown.
     """
     if ledger.ahead or (ledger.shares and not ledger.lead):
         raise ValueError("the running round is not settled")
     if not ledger.shares:
-        shares, ledger = _take_shares(ledger, members, speeds or {})
+        shares, ledger = _take_shares(ledger, members, speeds or {}, steps_left)
         ledger = replace(ledger, shares=shares, share_epoch=ledger.epoch, late=())
     elif ledger.at_once and ledger.share_epoch == ledger.epoch:
         owners = {share.peer for share in ledger.shares}
@@ -258,13 +262,18 @@ def assigned(
             shares, ledger = _take_shares(ledger, new, {})
         ledger = replace(ledger, shares=ledger.shares + shares)
     if ledger.lead:
-        shares, ledger = _take_shares(ledger, members, speeds or {}, ahead=True)
+        shares, ledger = _take_shares(ledger, members, speeds or {}, steps_left, ahead=True)
         ledger = replace(ledger, ahead=shares, ahead_epoch=ledger.epoch)
     return ledger
 
 
 def _take_shares(
-    ledger: Ledger, members: Sequence[bytes], speeds: Mapping[bytes, int], *, ahead: bool = False
+    ledger: Ledger,
+    members: Sequence[bytes],
+    speeds: Mapping[bytes, int],
+    steps_left: int = 0,
+    *,
+    ahead: bool = False,
 ) -> tuple[tuple[Share, ...], Ledger]:
     """Takes a share for each member from the pool. Returns them, and the ledger with the rest."""
     division = ledger.division
@@ -278,7 +287,8 @@ def _take_shares(
     able = [peer for peer in members if roster is None or roster.reader(peer)]
     if division is not None:
         own = {peer: speeds.get(peer, 100) for peer in able if peer not in late}
-        shares, pool, division = _take_divided(ledger, division, pool, own, plan.steps)
+        ends_after = steps_left - pace(ledger)[0] if steps_left > 0 else None
+        shares, pool, division = _take_divided(ledger, division, pool, own, plan.steps, ends_after)
     elif roster is None or roster.is_uniform:
         shares, pool = _take_alike(plan, pool, able, late)
     else:
@@ -294,6 +304,7 @@ def _take_divided(
     pool: Spans,
     speeds: Mapping[bytes, int],
     steps: int,
+    ends_after: int | None,
 ) -> tuple[tuple[Share, ...], Spans, divisions.Division]:
     """Takes the shares of the members in `speeds`, which divide the batch of each step."""
     roster, takers, pools = ledger.roster, {}, {0: pool}
@@ -307,7 +318,7 @@ def _take_divided(
     left = {at: max(0, count(one) - division.dropped(lengths[at])) for at, one in pools.items()}
     is_stream = ledger.plan is None
     sizes, division = divisions.divided(
-        division, [*takers.values()], None if is_stream else left, steps
+        division, [*takers.values()], None if is_stream else left, steps, ends_after
     )
     shares = []
     # A sampler's smaller last batch must not shift the other islands' batches.

@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import zip_longest
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from atoll.data import ledger as ledgers
@@ -36,10 +36,11 @@ def peers(count):
 class Job:
     """Trains on a ledger. `steps` has each island's samples in each step, by pass."""
 
-    def __init__(self, plan, members, *, lead=False, ledger=None):
+    def __init__(self, plan, members, *, lead=False, ledger=None, length=0):
         ledger = ledger or ledgers.opened(ledgers.Ledger(lead=lead, at_once=lead), plan)
         self.ledger, self.members = ledgers.reassigned(ledger, members), members
         self.steps, self.used = [[], [], []], [(), (), ()]
+        self.length = length
 
     def round(self, *, most=None, speeds=None):
         ledger, epoch = self.ledger, self.ledger.epoch
@@ -49,7 +50,8 @@ class Job:
         weights = [trained.get(one.peer, 0) for one in ledger.shares]
         ledger, used = ledgers.settled(ledger, weights, trained=trained)
         self.used[epoch] = ledgers.union(self.used[epoch], *(one.spans for one in used))
-        self.ledger = ledgers.assigned(ledger, self.members, speeds)
+        left = self.length - sum(map(len, self.steps))
+        self.ledger = ledgers.assigned(ledger, self.members, speeds, left)
 
     def check_stored(self):
         assert (
@@ -134,6 +136,21 @@ def test_later_steps_make_up_for_a_lost_island(islands, cut, lead):
 def test_rounds_that_end_early_keep_the_number_of_steps():
     plan = plan_of(203, 4, 2, steps=7)
     assert len(Job(plan, peers(2), lead=True).until(1, most=3).steps[0]) == len(alone(plan))
+
+
+@settings(derandomize=True, deadline=None, max_examples=100)
+@given(PLANS, st.integers(2, 4), st.booleans(), st.integers(1, 3), st.randoms())
+def test_a_job_that_ends_within_a_pass_has_only_whole_steps_in_it(plan, islands, lead, early, rng):
+    assume(plan.unit * islands <= plan.batch_size)
+    wanted = alone(plan)
+    job = Job(plan, peers(islands), lead=lead, length=2 * len(wanted) - early).until(1)
+    for _ in range(5000):
+        if (left := job.length - sum(map(len, job.steps))) <= 0:
+            break
+        job.round(most=min(left, rng.choice([left, left, 1, 2])))
+    assert [*map(sum, job.steps[1])] == wanted[:-early]
+    job.until(2)
+    assert ledgers.count(job.used[1]) == sum(wanted), "a longer run finds the rest"
 
 
 @pytest.mark.parametrize("steps", [1, 6])

@@ -67,6 +67,18 @@ def test_a_job_takes_the_steps_of_the_recipe(seed):
     assert max(job.rows.values()) == max(plain.rows.values())
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(124, 136))
+def test_the_last_step_lends_nothing_to_one_that_max_steps_cuts_off(seed):
+    (islands, recipe), rng = drawn(seed), random.Random(seed)
+    whole, steps = recipe.batch * recipe.accumulate, rng.randint(6, 11)
+    recipe = replace(recipe, rows=whole * steps + 1, drop_last=False, steps=2 * steps + 1)
+    job = on_islands(recipe, islands)
+    check_ends(job, alone(recipe))
+    assert job.sizes[steps + 1 :] == [whole] * steps
+    assert all(len(step) == islands for step in job.batches.values()), "none skips a step"
+
+
 @pytest.mark.sampled("7-17")
 @pytest.mark.parametrize("steps", [-1, 8, 17])
 @pytest.mark.parametrize("interval", [5, 7, 11, 0.3])

@@ -235,7 +235,8 @@ class RoundState(JobState):
         self.count_round()
         rounds = (self.round, self.round + 1)
         steps = tuple(self.progress_state.steps_of(round_, 0) for round_ in rounds)
-        self.ledger = ledgers.assigned(replace(ledger, steps=steps), members, speeds)
+        left = self.progress_state.goal.steps - self.progress_state.done.steps
+        self.ledger = ledgers.assigned(replace(ledger, steps=steps), members, speeds, left)
 
     def count_lost_steps(self) -> None:
         """Counts the steps of the oldest open round, none of whose work has reached the state. The
