@@ -78,7 +78,7 @@ class Popen(subprocess.Popen):
     there sees the file `hosts` as /etc/hosts."""
 
     def __init__(self, args, *, imported=TRAINING, namespace="", hosts=None, **options):
-        env = options.get("env") or os.environ
+        env = options.get("env") or _current_environment()
         wanted = {**env, "PYTHONPATH": HOOKS.sub("", env.get("PYTHONPATH", "")) or None}
         if wanted.get("PYTHONHASHSEED") == "0":  # The launcher's. Forks share a seed anyway.
             wanted["PYTHONHASHSEED"] = _environment.get("PYTHONHASHSEED")
@@ -100,7 +100,7 @@ class Popen(subprocess.Popen):
             return
         given = inspect.signature(super()._execute_child).bind(*values).arguments
         _, *words = map(os.fsdecode, given["args"])
-        env = dict(given["env"] or os.environ)
+        env = dict(given["env"] or _current_environment())
         pipes = [given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")]
         standard = (given["p2cread"], given["c2pwrite"], given["errwrite"])
         files = {number: number if fd == -1 else fd for number, fd in enumerate(standard)}
@@ -110,6 +110,11 @@ class Popen(subprocess.Popen):
         self.pid = _adopt(self._imported, pickle.dumps(request), files.values())
         self._child_created = True
         self._close_pipe_fds(*pipes)
+
+
+def _current_environment() -> dict[str, str]:
+    """`dict(os.environ)` fails if pytest's thread removes PYTEST_CURRENT_TEST meanwhile."""
+    return {name: value for name in os.environ if (value := os.environ.get(name)) is not None}
 
 
 def run(words, *, timeout=110, **options) -> subprocess.CompletedProcess[str]:
