@@ -202,6 +202,8 @@ if __name__ == "__main__":
             assert_model_has(engine.module, whole(engine.module))
         elif case == "alone":
             zero.MEETING_S = 1.0
+            dist.barrier()  # The group must be made within that time, too.
+            zero._barriers_beside(dist.group.WORLD)
             held, _ = adopt(*make(CONFIGS["2-bf16"]))
             if not dist.get_rank():
                 with pytest.raises(atoll.errors.MisuseError, match="ZeRO needs all of them"):
