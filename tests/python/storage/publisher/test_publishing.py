@@ -250,7 +250,8 @@ def test_a_failure_while_packing_is_told_and_tried_again(stack, monkeypatch, cap
 
 
 def test_the_last_version_waits_for_a_follower_that_is_applying_another(stack, monkeypatch):
-    monkeypatch.setattr(serving, "_QUIET_S", 1.0)
+    clock = SimpleNamespace(ahead_s=0.0, monotonic=lambda: time.monotonic() + clock.ahead_s)
+    monkeypatch.setattr(serving, "time", clock)
     take, is_taking, may_go_on = Part.take, threading.Event(), threading.Event()
 
     def slowly(*arguments):
@@ -267,7 +268,10 @@ def test_the_last_version_waits_for_a_follower_that_is_applying_another(stack, m
     process.commit()
     process.publisher.close(hands_over=True)
     own = process.publisher.serving
-    until(lambda: 0 < own._ended_s < own._moved_s - 1.1, "more than the quiet time")
+    until(lambda: 0 < own._ended_s < own._moved_s, "the publisher's first look after its end")
+    for step in (1, 2, 3):
+        clock.ahead_s = step * serving._QUIET_S / 2
+        until(lambda: own._ended_s < own._moved_s - clock.ahead_s, "the publisher's next look")
     may_go_on.set()
     assert coming.result(DEADLINE_S)[0].round == 1
     assert_same(job.next_of(follower).result(DEADLINE_S)[1], process.member.theta)
