@@ -110,6 +110,7 @@ def late_tests(done):
     return done.stdout.partition("Tests that missed a deadline:\n")[2].splitlines()
 
 
+@pytest.mark.processes
 def test_it_names_each_second_try(run):
     done = run(".ci/run", "late-error", "late-filling")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -117,6 +118,7 @@ def test_it_names_each_second_try(run):
     assert re.search(r"slowest files.*\n +\d+ +\d+  test_it.py\n.* all 1 files", done.stdout)
 
 
+@pytest.mark.processes
 def test_the_turn_gets_a_second_try_and_does_not_fill_the_time(run):
     done = run(".ci/run", "late-turn")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -124,6 +126,7 @@ def test_the_turn_gets_a_second_try_and_does_not_fill_the_time(run):
     assert done.stdout.count("::test_tool PASSED") == 1
 
 
+@pytest.mark.processes
 def test_three_missed_deadlines_fail_the_run(run):
     done = run(".ci/run", "late-native", "late-error", "late-wait")
     assert done.returncode != 0
@@ -142,6 +145,7 @@ def test_three_missed_deadlines_fail_the_run(run):
         *("integration", "turn-once"),
     ],
 )
+@pytest.mark.processes
 def test_no_second_try_hides_a_failure(run, tmp_path, broken):
     earlier = tmp_path / ".pytest_cache/v/atoll/passed"
     earlier.parent.mkdir(parents=True)
@@ -150,6 +154,7 @@ def test_no_second_try_hides_a_failure(run, tmp_path, broken):
     assert run(".ci/run", f"broken-{broken}", *beside).returncode != 0
 
 
+@pytest.mark.processes
 def test_sanitizers_run_until_they_have_passed_with_these_files(run):
     def stages(*names):
         return re.findall(

@@ -23,6 +23,8 @@ import atoll
 from atoll.errors import MismatchError, MisuseError
 from atoll.replicas.memo import StepMemo, decode
 
+pytestmark = pytest.mark.processes
+
 
 def seeded(model):
     generator = torch.Generator().manual_seed(3)

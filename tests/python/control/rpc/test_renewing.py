@@ -80,6 +80,7 @@ def warnings(running):
     return [f"{one.text}: {one.advice}" for one in findings if one.kind == "certificate"]
 
 
+@pytest.mark.processes
 def test_a_job_outlives_every_certificate_that_it_began_with(certs, monkeypatch):
     monkeypatch.setattr(web, "is_loopback", lambda host: False)  # The page then speaks TLS.
     issue(certs, "coordinator", age_s=60)  # It has expired while no coordinator ran.
@@ -110,6 +111,7 @@ def test_a_job_outlives_every_certificate_that_it_began_with(certs, monkeypatch)
         close(members)
 
 
+@pytest.mark.processes
 def test_a_launcher_reconnects_with_its_newest_certificate(certs):
     palm = issue(certs, "palm", 4)
 
@@ -217,6 +219,7 @@ def test_the_verdict_on_a_pair_without_a_link_names_the_expiry():
     assert finding.advice.startswith("atoll certs issue palm")
 
 
+@pytest.mark.processes
 def test_a_newcomer_is_told_that_a_members_certificate_has_expired(certs):
     with coordinator(certs, signs=False, join_timeout_s=1.5) as running:
         palm = island(running.port, issue(certs, "palm", 3))

@@ -52,6 +52,7 @@ async def stop_under_load() -> list[asyncio.Task[object]]:
     return left
 
 
+@pytest.mark.integration
 def test_the_loop_can_be_closed_right_after_stop():
     """A call hits the race in about one run of a hundred, hence the repetitions."""
     for _ in range(TIMES):

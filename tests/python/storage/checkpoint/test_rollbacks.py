@@ -50,6 +50,7 @@ def listing(cli, url):
     return {one["round"]: (one["loss"], *one["notes"]) for one in listed}
 
 
+@pytest.mark.processes
 def test_the_last_healthy_checkpoint_and_a_pinned_one_outlive_a_ruin_and_a_restart(tmp_path, cli):
     url, keep = tmp_path / "run", {"checkpoint_keep": 3}
     train(tmp_path, 2, **keep)

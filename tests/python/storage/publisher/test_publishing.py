@@ -32,6 +32,8 @@ from atoll.storage.publisher.series import Series
 from atoll.system.config import session_settings
 from launched import DEADLINE_S, until
 
+pytestmark = pytest.mark.processes
+
 
 class Process:
     """A member's process with one layer, whose session's links carry `traffic` bytes a second."""
