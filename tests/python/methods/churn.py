@@ -173,9 +173,12 @@ class Job:
         self._coordinator.expel(name, is_final=is_final)
 
     def wait(self) -> None:
-        """Waits for all islands to finish, and raises the first error of any."""
+        """Waits while any island makes progress, and raises the first error of any."""
         for island in self.islands:  # The list grows while islands join.
-            island.thread.join(PATIENCE_S)
+            before = None
+            while island.thread.is_alive() and (now := self.describe()) != before:
+                before = now
+                island.thread.join(PATIENCE_S)
             assert not island.thread.is_alive(), f"{island.name} hangs: {self.describe()}"
         for island in self.islands:
             if island.error is not None and not isinstance(island.error, Died):
