@@ -34,6 +34,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from unittest import mock
 
+import patience
+
 COMMANDS = (
     "atoll_launcher.main",
     "atoll_launcher.islands.run",
@@ -72,7 +74,7 @@ _servers: dict[tuple[str, ...], socket.socket] = {}
 _lock = threading.Lock()
 
 
-class Popen(subprocess.Popen):
+class Popen(patience.Popen):
     """A forked process. `imported=COMMANDS` is cheaper for one that needs no torch, and
     `imported=None` starts a new interpreter. It runs in the network namespace `namespace`, and
     there sees the file `hosts` as /etc/hosts."""
@@ -119,13 +121,7 @@ def _current_environment() -> dict[str, str]:
 
 def run(words, *, timeout=110, **options) -> subprocess.CompletedProcess[str]:
     """Run `python WORDS` to its end, and capture its output as text."""
-    command, pipe = [sys.executable, *map(str, words)], subprocess.PIPE
-    with Popen(command, stdout=pipe, stderr=pipe, text=True, **options) as process:
-        try:
-            out, err = process.communicate(timeout=timeout)
-        finally:
-            process.kill()
-    return subprocess.CompletedProcess(command, process.returncode, out, err)
+    return patience.run([sys.executable, *map(str, words)], timeout=timeout, start=Popen, **options)
 
 
 def start(words, *, log: Path, python=sys.executable, **options) -> Popen:

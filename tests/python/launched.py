@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import forked
+import patience
 from atoll.data import journal
 from atoll.storage.checkpoint import catalog, read
 
-# Only a failing test waits this long. A busy machine may need it to import torch.
-DEADLINE_S = 60.0
+DEADLINE_S = patience.PATIENCE_S
 # A job survives this, so only its output shows it.
 COORDINATOR_FAULT = "internal error in the coordinator"
 
@@ -47,7 +47,7 @@ def wait_for_death(pid: int) -> None:
     except ProcessLookupError:
         return
     try:
-        ready, _, _ = select.select([handle], [], [], DEADLINE_S)
+        ready = patience.waited(lambda seconds: select.select([handle], [], [], seconds)[0])
         assert ready, f"process {pid} still lives"
     finally:
         os.close(handle)
@@ -55,9 +55,9 @@ def wait_for_death(pid: int) -> None:
 
 def until(happened: Callable[[], Any], what: str, patience_s: float = DEADLINE_S) -> Any:
     """Return the first true result of `happened`. Raises TimeoutError."""
-    deadline = time.monotonic() + patience_s
+    deadline = patience.clock() + patience_s
     while not (result := happened()):
-        if time.monotonic() > deadline:
+        if patience.clock() > deadline:
             raise TimeoutError(f"waited {patience_s:g} s for {what}")
         time.sleep(0.02)
     return result
@@ -141,10 +141,10 @@ class Job:
 
     def until(self, happened: Callable[[], Any], patience_s: float = DEADLINE_S) -> Any:
         """Return the first true result of `happened`, which must come before the job's end."""
-        deadline = time.monotonic() + patience_s
+        deadline = patience.clock() + patience_s
         while not (result := happened()):
             assert self.process.poll() is None, self.log()[-4000:]
-            assert time.monotonic() < deadline, f"not within {patience_s} s\n{self.log()[-4000:]}"
+            assert patience.clock() < deadline, f"not within {patience_s} s\n{self.log()[-4000:]}"
             time.sleep(0.02)
         return result
 
@@ -205,7 +205,7 @@ class Launcher:
 
     def wait_for(self, kind: str, **fields: object) -> dict[str, Any]:
         """Return the next event of `kind` that has these fields, skipping other events."""
-        deadline = time.monotonic() + DEADLINE_S
+        deadline = patience.clock() + DEADLINE_S
         while True:
             while self._unread < len(self.events):
                 event = self.events[self._unread]
@@ -222,7 +222,10 @@ class Launcher:
         return event
 
     def _read(self, deadline: float, complaint: str) -> None:
-        ready, _, _ = select.select([self._pipe], [], [], max(0, deadline - time.monotonic()))
+        ready = patience.waited(
+            lambda seconds: select.select([self._pipe], [], [], seconds)[0],
+            deadline - patience.clock(),
+        )
         data = os.read(self._pipe, 65536) if ready else b""
         if not data:
             self.process.kill()

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
+import patience
 from ports import free_port
 
 DEADLINE_S = 60.0
@@ -36,10 +37,10 @@ def object_store() -> Iterator[dict[str, str]]:
         stderr=subprocess.DEVNULL,
     )
     try:
-        deadline = time.monotonic() + DEADLINE_S
+        deadline = patience.clock() + DEADLINE_S
         while not _answers(environment["AWS_ENDPOINT_URL"]):
             assert server.poll() is None, "the server has ended"
-            assert time.monotonic() < deadline, "the server does not answer"
+            assert patience.clock() < deadline, "the server does not answer"
             time.sleep(0.05)
         yield environment
     finally:

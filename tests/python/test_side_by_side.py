@@ -19,7 +19,6 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.processes
 @pytest.mark.full
-@pytest.mark.unsteady
 def test_gloo_and_ours_take_turns(tmp_path):
     raw = tmp_path / "raw.json"
     options = ["--members", "2", "--sizes", "4KiB", "--turns", "2", "--iterations", "7"]

@@ -17,7 +17,7 @@ from wan_lab import Lab, LabError, emulator, why_not
 from wan_profile import Profile, load, parse
 
 pytestmark = [
-    pytest.mark.wan,
+    pytest.mark.processes,
     pytest.mark.skipif(why_not() is not None, reason=f"the laboratory {why_not()}"),
 ]
 

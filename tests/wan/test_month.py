@@ -102,7 +102,7 @@ print(socket.create_connection((sys.argv[1], int(sys.argv[2])), 1.5).recv(99).de
 
 @pytest.mark.full
 @needs_lab
-@pytest.mark.wan
+@pytest.mark.processes
 def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
     with Network.start(load("month").with_everywhere(loss=0), seed=1) as network:
 
@@ -125,10 +125,8 @@ def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
 
 @pytest.mark.full
 @needs_lab
-@pytest.mark.wan
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(900)
-@pytest.mark.unsteady
 def test_two_minutes_of_the_month(tmp_path):
     """It checks all but the speed, and leaves out the reboots."""
     outcome = run(Month(seed=1, minutes=2, reboots=False), tmp_path)

@@ -16,7 +16,6 @@ def test_every_process_gets_distinct_samples(tmp_path):
     assert [max(counts.values()) for counts in outcome.by_pass.values()] == [1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_random_kills_lose_and_repeat_no_sample(tmp_path):
     slowly = ["--step-s", "0.08", "--hurry"]  # so that killed islands have time to rejoin

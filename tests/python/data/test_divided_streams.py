@@ -27,7 +27,6 @@ def test_a_shard_that_one_island_cannot_read_goes_to_another(tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_a_mixture_is_read_through_a_kill(tmp_path):
     """The smaller of two streams repeats, but no sample is used twice in one of its passes."""
     worker = ["--shards", "24", "--mixture", "3", "--epochs", "1", *SLOWLY]
@@ -45,7 +44,6 @@ def test_a_mixture_is_read_through_a_kill(tmp_path):
 
 
 @pytest.mark.sampled("few-shards")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker", "shards"),
     [
@@ -63,7 +61,6 @@ def test_irregular_rounds_and_islands_use_every_sample_once(tmp_path, worker, sh
 
 
 @pytest.mark.full
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "settings"),
     [

@@ -8,7 +8,7 @@ from test_restarted_jobs import Run, starting
 
 from atoll.data.journal import audit, read
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
 class StreamRun(Run):

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from thread_group import PATIENCE_S, Members
 
+import patience
 from atoll.distributed import ProcessGroup
 from atoll.errors import (
     DeadlineExceeded,
@@ -116,9 +117,9 @@ def test_an_op_with_all_contributions_succeeds_despite_a_loss(form):
     three = form(3)
     mute = three.groups[2].allreduce([torch.ones(4)])
     engines = [group._require_formed().engine for group in three.groups]
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = patience.clock() + PATIENCE_S
     while min(engine.stats().early_frames for engine in engines[:2]) < 2:  # START and data
-        assert time.monotonic() < deadline
+        assert patience.clock() < deadline
     engines[2].fence(7, "abort")
     with pytest.raises(ViewChanged):
         mute.wait()

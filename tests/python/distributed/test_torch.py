@@ -14,9 +14,10 @@ import torch
 import torch.distributed as dist
 
 import forked
+import patience
 from forked import forkserver
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 WORKER = Path(__file__).with_name("torch_worker.py")
 SCENARIOS = [
@@ -117,7 +118,7 @@ def test_a_rank_that_dies_or_stops_is_named(tmp_path, signal_number, message, de
             assert message in error or (device == "cuda" and "closed the connection" in error)
         for rank, end in zip(ranks[::2], ours[::2], strict=True):
             end.send("exit")
-            rank.join(30)
+            patience.joined(rank, 30)
             assert rank.exitcode == 0
     finally:
         for rank in ranks:

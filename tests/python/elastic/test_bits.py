@@ -17,8 +17,6 @@ from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.transition import even_costs, first_layout, improve
 from atoll.errors import MisuseError, StateUnavailable
 
-pytestmark = pytest.mark.training
-
 
 @pytest.mark.parametrize(("seed", "schedule"), list(enumerate(["gpipe", "1f1b"] * 3)))
 def test_any_layout_has_the_reference_runs_bits(seed, schedule):

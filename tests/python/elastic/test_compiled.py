@@ -16,8 +16,6 @@ from atoll.elastic.profile import measure
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.transition import first_layout
 
-pytestmark = pytest.mark.training
-
 
 @pytest.mark.full
 def test_equal_layers_compile_once_and_a_loss_changes_no_bit():

@@ -18,8 +18,6 @@ from atoll.elastic.task import Task
 from atoll.errors import CheckpointError, ConfigError, MismatchError, StateUnavailable
 from atoll.storage.checkpoint.write import Origin
 
-pytestmark = [pytest.mark.training, pytest.mark.simulation]
-
 STEPS = 5
 
 

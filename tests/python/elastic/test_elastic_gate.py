@@ -20,8 +20,6 @@ from atoll.elastic.transition import even_costs, first_layout, improve
 from atoll.elastic.tree import Merger
 from atoll.errors import GateClosed
 
-pytestmark = pytest.mark.training
-
 WORKERS = [f"w{i}" for i in range(4)]
 
 

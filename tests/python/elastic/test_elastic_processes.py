@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import time
 from dataclasses import replace
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
@@ -19,13 +18,14 @@ from models import Reference, reference_of, small_task
 from strict_device import DEVICE
 from worker_process import Death, Scenario, run
 
+import patience
 from atoll.elastic import flat
 from atoll.elastic.device import prepare
 from atoll.elastic.identity import RunSpec
 from atoll.elastic.layout import decode
 from forked import forkserver
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 STEPS = 6
 TIMEOUT_S = 90.0
@@ -82,9 +82,9 @@ class Job:
 
     def wait_until_paused(self) -> None:
         """Waits until all workers have paused at the scenario's `size_at`."""
-        deadline_s = time.monotonic() + TIMEOUT_S
+        deadline_s = patience.clock() + TIMEOUT_S
         while len(list(self._out.glob("*.waits"))) < len(self._names):
-            assert time.monotonic() < deadline_s, "a worker has not paused"
+            assert patience.clock() < deadline_s, "a worker has not paused"
             assert not wait([process.sentinel for process in self.workers.values()], 0.05)
 
     def checked_results(self, *, deaths: int, reference: Reference | None = None) -> list[dict]:
@@ -97,7 +97,7 @@ class Job:
     def results(self, *, deaths: int) -> list[dict[str, Any]]:
         """Waits for all workers to exit, and returns the survivors' results."""
         for process in self.workers.values():
-            process.join(TIMEOUT_S)
+            patience.joined(process, TIMEOUT_S)
         codes = [process.exitcode for process in self.workers.values()]
         assert sorted(map(str, codes)) == ["-9"] * deaths + ["0"] * (len(codes) - deaths)
         return [
@@ -127,7 +127,6 @@ KILLS = [
 ]
 
 
-@pytest.mark.essential
 @pytest.mark.sampled("parameters-1-False")
 @pytest.mark.parametrize(("death", "chunks", "tied"), KILLS, ids=lambda x: getattr(x, "what", x))
 def test_a_kill_changes_no_bit(death, chunks, tied, tmp_path):
@@ -251,7 +250,7 @@ def test_a_finished_run_resumes_from_its_checkpoint_with_other_workers(tmp_path)
     url = str(tmp_path / "checkpoints")
     with Job(tmp_path, Scenario(steps=3, checkpoint_url=url), "abc") as job:
         for process in job.workers.values():
-            process.join(TIMEOUT_S)
+            patience.joined(process, TIMEOUT_S)
             assert process.exitcode == 0
     with Job(tmp_path, Scenario(steps=STEPS, checkpoint_url=url), "de") as job:
         for result in job.checked_results(deaths=0):

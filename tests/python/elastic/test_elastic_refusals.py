@@ -19,8 +19,6 @@ from atoll.elastic.member import Member
 from atoll.elastic.planner import Costs, memory_floor, split, spread
 from atoll.errors import MismatchError, MisuseError
 
-pytestmark = pytest.mark.training
-
 
 def island(**changes: Any) -> None:
     """Constructs an island without a session, which validation must not reach."""

@@ -27,7 +27,7 @@ from atoll.elastic.gateway.workers import _materialize
 from atoll.errors import MisuseError
 from atoll.methods.auto.policy import AutoPolicy
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 STREAMING = {"method": "StreamingDiLoCo", "options": {"sync_every": 4, "fragments": 2}}
 DILOCO = {"method": "DiLoCo", "options": {"sync_every": 4}}

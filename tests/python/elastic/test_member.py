@@ -16,8 +16,6 @@ from atoll.elastic.planner import Costs
 from atoll.elastic.task import Task
 from atoll.errors import GateClosed, MismatchError, MisuseError, StateUnavailable
 
-pytestmark = [pytest.mark.training, pytest.mark.simulation]
-
 STEPS = 4
 SEEDS = int(os.environ.get("ELASTIC_SEEDS", "8"))
 

@@ -18,8 +18,6 @@ from atoll.elastic.stage_worker import StageWorker
 from atoll.elastic.transition import first_layout
 from atoll.errors import MisuseError
 
-pytestmark = pytest.mark.training
-
 TOKENS = batch(0, 0)[0]
 
 

@@ -24,8 +24,6 @@ from atoll.elastic.profile import measure
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.errors import PeerLost
 
-pytestmark = pytest.mark.training
-
 
 def on_device(trained):
     return replace(trained, device=prepare(DEVICE), dtype=torch.bfloat16)

@@ -24,8 +24,6 @@ from atoll.storage.checkpoint.storage import open_storage
 from atoll_launcher.main import main as command
 from states import save
 
-pytestmark = [pytest.mark.training, pytest.mark.simulation]
-
 STEPS = 3
 
 

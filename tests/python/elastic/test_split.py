@@ -18,8 +18,6 @@ from atoll.elastic.task import Task
 from atoll.elastic.transition import first_layout
 from atoll.errors import MisuseError
 
-pytestmark = pytest.mark.training
-
 
 class Whole(nn.Module):
     """A typical model: embeddings, dropout, blocks, a norm and a head."""

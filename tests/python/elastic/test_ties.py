@@ -21,8 +21,6 @@ from atoll.elastic.reference_run import ReferenceRun
 from atoll.elastic.task import Task
 from atoll.elastic.transition import even_costs, first_layout
 
-pytestmark = pytest.mark.training
-
 
 def heavily_tied() -> Task:
     """Ties the head to the embedding, uses a block twice, and shares its parts with another."""

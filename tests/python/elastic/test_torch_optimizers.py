@@ -21,8 +21,6 @@ from atoll.elastic.task import Task
 from atoll.elastic.transition import first_layout
 from atoll.errors import MismatchError, MisuseError
 
-pytestmark = pytest.mark.training
-
 STEPS = 7
 CENTERED = partial(optim.RMSprop, momentum=0.5, centered=True)
 

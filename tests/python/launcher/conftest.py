@@ -14,12 +14,13 @@ from launched import Launcher
 
 @pytest.fixture
 def launch(tmp_path, request):
-    """Starts `atoll` with arguments; the first is the command."""
+    """Starts `atoll` with arguments; the first is the command. In a module with `FRESH = True`,
+    launchers and islands are new interpreters, not forks."""
     launchers: list[Launcher] = []
 
     def start(*arguments, **options):
         folder = options.pop("folder", tmp_path)
-        if request.node.get_closest_marker("fresh"):
+        if getattr(request.module, "FRESH", False):
             options["imported"] = None
         launchers.append(Launcher(folder, list(arguments), **options))
         return launchers[-1]

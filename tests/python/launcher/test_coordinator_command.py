@@ -7,6 +7,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
+import patience
 from atoll_launcher import exit_codes
 from atoll_launcher.main import cli, main
 from launched import atoll
@@ -19,7 +20,7 @@ ATOLL = [sys.executable, "-m", "atoll_launcher.main"]
 def test_a_coordinator_serves_status_until_sigterm(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     arguments = ["--listen", address, "--job", "reef", "--store", f"sqlite:{tmp_path}/a.db"]
-    with subprocess.Popen([*ATOLL, "coordinator", *arguments], stderr=subprocess.PIPE) as process:
+    with patience.Popen([*ATOLL, "coordinator", *arguments], stderr=subprocess.PIPE) as process:
         try:
             assert process.stderr is not None
             assert b"job 'reef': listening" in process.stderr.readline()

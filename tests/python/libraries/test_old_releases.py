@@ -5,16 +5,17 @@ releases of Transformers.
 """
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import patience
+
 TESTS = Path(__file__).resolve().parents[1]
 FOLDERS = TESTS.parents[1] / ".venv-yaml/site-packages"
 
-pytestmark = [pytest.mark.full, pytest.mark.in_turn, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
 
 def run(release: str, *words: object) -> str:
@@ -23,7 +24,7 @@ def run(release: str, *words: object) -> str:
         pytest.skip(f"{release} is missing; make test-yaml installs it")
     env = os.environ | {"PYTHONPATH": f"{FOLDERS / release}{os.pathsep}{TESTS}"}
     command = [sys.executable, *map(str, words)]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=1100)
+    done = patience.run(command, env=env, timeout=1100)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
     return done.stdout
 

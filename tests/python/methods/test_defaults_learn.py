@@ -6,7 +6,7 @@ from churn import Job, method
 
 import atoll
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 METHODS = {
     "auto": atoll.Auto,

@@ -189,7 +189,6 @@ def digest_of(island: Island) -> str:
     return digest("\n".join(parts).encode())
 
 
-@pytest.mark.essential
 @pytest.mark.processes
 @pytest.mark.parametrize("name", RUNS)
 def test_results_match_the_golden_digests(name):

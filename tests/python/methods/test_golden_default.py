@@ -13,7 +13,7 @@ import atoll
 from atoll.transport.state.manifest import bytes_of, digest
 from scripts_in_threads import run_islands
 
-pytestmark = [pytest.mark.processes, pytest.mark.essential]
+pytestmark = pytest.mark.processes
 
 GOLDEN = "601be48151fd43401e0e65ac6218e27a"
 NUMBERS = torch.arange(64 * 256).view(64, 256)

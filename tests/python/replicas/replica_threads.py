@@ -6,6 +6,7 @@ from harness import Coordinator
 from replica_worker import compute, replica, state_digest
 
 import atoll
+import patience
 
 PATIENCE_S = 60.0
 CHECKPOINT_EVERY = 4
@@ -47,7 +48,7 @@ class ReplicaJob:
     def __exit__(self, *_):
         try:
             for thread in self._threads:
-                thread.join(PATIENCE_S)
+                patience.joined(thread, PATIENCE_S)
             if self._errors:
                 raise self._errors[0]
             assert not any(thread.is_alive() for thread in self._threads)

@@ -50,7 +50,6 @@ def reference_run(folder: Path, count: int) -> dict[int, str]:
 @pytest.mark.sampled("scaled-cpu")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("batch", [full("constant"), "scaled", "fixed"])
-@pytest.mark.essential
 def test_a_replica_killed_in_mid_step_is_replaced_during_training(
     tmp_path, monkeypatch, batch, device
 ):

@@ -16,7 +16,7 @@ import forked
 from launched import run_islands
 from variants import full
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("sharded_replica.py")
 DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]

@@ -1,10 +1,9 @@
 """`frames.py` follows pointers into the interpreter, whose layout differs in each release."""
 
-import subprocess
-
 import pytest
 from interpreters import PYTHONS
 
+import patience
 from atoll.restoring import frames
 
 SCRIPT = f"""
@@ -61,5 +60,5 @@ print("all checked")
 
 @pytest.mark.parametrize("python", PYTHONS)
 def test_a_running_functions_variables_are_read_and_set(python):
-    done = subprocess.run([python, "-IS", "-c", SCRIPT], capture_output=True, text=True, timeout=60)
+    done = patience.run([python, "-IS", "-c", SCRIPT], timeout=60)
     assert done.stdout == "all checked\n", done.stderr

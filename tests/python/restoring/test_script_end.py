@@ -1,10 +1,9 @@
 """An exit hook learns whether the script has ended well, although Python gives it no exit code."""
 
-import subprocess
-
 import pytest
 from interpreters import PYTHONS
 
+import patience
 from atoll.restoring import frames
 
 START = f"""
@@ -32,5 +31,5 @@ def join():
 @pytest.mark.parametrize("python", PYTHONS)
 def test_it_agrees_with_the_exit_code(python, text):
     command = [python, "-IS", "-c", START + text]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = patience.run(command, timeout=60)
     assert done.stdout == f"{done.returncode == 0}\n"

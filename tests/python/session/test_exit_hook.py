@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
 import pytest
+
+import patience
 
 SCRIPT = """
 import atexit
@@ -22,7 +23,7 @@ loop()
 
 def run_raising(error: str) -> tuple[int, str, str]:
     command = [sys.executable, "-c", SCRIPT.format(error=error)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = patience.run(command, timeout=60)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
+import patience
 from atoll.control.membership.messages import Departure
 from atoll.session.graceful_shutdown import SIGTERM_DEBOUNCE_S, departure_reason
 
@@ -32,7 +33,7 @@ def start():
     begun: list[subprocess.Popen[str]] = []
 
     def run(text):
-        process = subprocess.Popen(
+        process = patience.Popen(
             [sys.executable, "-c", HEAD + text],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
         )  # fmt: skip

@@ -13,8 +13,6 @@ import atoll
 from atoll.errors import MisuseError
 from atoll.trainers.torchtitan import on_island
 
-pytestmark = pytest.mark.training
-
 
 class Trainer:
     """Trains one number towards 0. Like torchtitan, it counts a step before taking it."""

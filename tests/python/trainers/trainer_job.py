@@ -31,7 +31,6 @@ def needs(*libraries: str) -> list[pytest.MarkDecorator]:
     return [
         pytest.mark.skipif(bool(missing), reason=why),
         pytest.mark.processes,
-        pytest.mark.training,
         pytest.mark.timeout(2 * PATIENCE_S),
     ]
 

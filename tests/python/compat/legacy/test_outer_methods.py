@@ -18,8 +18,6 @@ from atoll.elastic.reference_run import ReferenceRun
 from atoll.errors import MisuseError, NotFinite
 from atoll.methods import gossip
 
-pytestmark = [pytest.mark.training, pytest.mark.simulation]
-
 SEEDS = int(os.environ.get("ELASTIC_SEEDS", "10")) // 10
 
 METHODS = {

@@ -27,12 +27,13 @@ from worker_process import Death
 
 import atoll
 import forked
+import patience
 from atoll.elastic import flat
 from atoll.elastic.reference_run import ReferenceRun
 from atoll.methods.outer import nesterov_step, outer_gradient
 from forked import forkserver
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 TIMEOUT_S = 50.0
 """Shorter than an op's timeout, so that a worker that hangs until then fails the test."""
@@ -136,7 +137,7 @@ class Cluster(ExitStack):
     def results(self, island: str, *, deaths: int = 0) -> list[dict[str, Any]]:
         """Waits for an island's workers to exit, and returns the survivors' results."""
         for name in self._names(island):
-            self.processes[name].join(TIMEOUT_S)
+            patience.joined(self.processes[name], TIMEOUT_S)
         codes = {name: self.processes[name].exitcode for name in self._names(island)}
         assert Counter(codes.values()) == Counter({-9: deaths, 0: len(codes) - deaths}), codes
         survivors = [name for name, code in codes.items() if code == 0]
@@ -201,9 +202,9 @@ def test_a_late_island_continues_when_the_first_runs_out_of_memory(tmp_path):
     in_step_8 = Death(what="input", nth=7 * 4 + 1)
     with Cluster(tmp_path, east=2, west=2) as cluster:
         cluster.start("east", deaths=(in_step_8,), memory_bytes=30, pause_at=(3, 2), **both)
-        deadline_s = time.monotonic() + 2 * TIMEOUT_S
+        deadline_s = patience.clock() + 2 * TIMEOUT_S
         while not (tmp_path / "waits").exists():
-            assert time.monotonic() < deadline_s
+            assert patience.clock() < deadline_s
             time.sleep(0.05)
         cluster.start("west", **both)
         (survivor,), late = cluster.results("east", deaths=1), cluster.results("west")

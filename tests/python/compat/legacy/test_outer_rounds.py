@@ -33,8 +33,6 @@ from atoll.elastic.task import Task
 from atoll.errors import DeadlineExceeded, MismatchError
 from atoll.storage.checkpoint.write import Origin
 
-pytestmark = [pytest.mark.training, pytest.mark.simulation]
-
 SEEDS = int(os.environ.get("ELASTIC_SEEDS", "2"))
 
 

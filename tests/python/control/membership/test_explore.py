@@ -42,7 +42,6 @@ def _case(name: str) -> Case:
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.simulation
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
 def test_every_interleaving_keeps_the_invariants_and_terminates(case):
     stats = explore(case)
@@ -51,7 +50,6 @@ def test_every_interleaving_keeps_the_invariants_and_terminates(case):
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "mutation"), CAUGHT, ids=lambda value: value if isinstance(value, str) else ""
 )

@@ -62,20 +62,17 @@ FIRST_SEEDS = {
 
 
 @pytest.mark.sampled("0")
-@pytest.mark.simulation
 @pytest.mark.parametrize("first", [0, BLOCK, *map(full, range(2 * BLOCK, SEEDS, BLOCK))])
 def test_every_seed_keeps_the_invariants(first):
     for seed in range(first, first + BLOCK):
         simulate(seed)
 
 
-@pytest.mark.simulation
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_a_seed_that_once_found_a_bug_finds_none(seed):
     simulate(seed)
 
 
-@pytest.mark.simulation
 def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk():
     trace: list[str] = []
     summary = simulate(STORE_LOST, trace=trace.append)
@@ -87,7 +84,6 @@ def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk():
     )
 
 
-@pytest.mark.simulation
 def test_a_seed_replays_exactly():
     traces: list[list[str]] = [[], []]
     for trace in traces:
@@ -97,7 +93,6 @@ def test_a_seed_replays_exactly():
 
 
 @pytest.mark.sampled(4)
-@pytest.mark.simulation
 @pytest.mark.parametrize("mutation", ALL + SHARDS, ids=lambda mutation: mutation.__name__)
 def test_the_simulation_catches_a_mutation(mutation, monkeypatch):
     mutation(monkeypatch)

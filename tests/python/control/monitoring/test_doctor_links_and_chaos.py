@@ -26,7 +26,7 @@ from atoll_launcher.trust.certs import issue_island, make_authority
 from atoll_launcher.watch.observer import fetch_status
 from ports import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,6 @@ from atoll.control.monitoring.site import coordinator_site
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.slow,
     pytest.mark.timeout(240),
     pytest.mark.skipif(
         not chromium.installed(),

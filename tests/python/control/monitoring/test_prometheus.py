@@ -21,7 +21,6 @@ from ports import free_port
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.slow,
     pytest.mark.timeout(240),
     pytest.mark.skipif(
         shutil.which("prometheus") is None or shutil.which("promtool") is None,

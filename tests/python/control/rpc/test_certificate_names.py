@@ -9,6 +9,7 @@ from typing import Any
 import harness
 import pytest
 
+import patience
 from atoll import _core, errors
 from atoll.control.rpc.client import ControlClient
 from atoll.control.trust.authority import Authority, new_request
@@ -80,9 +81,9 @@ def test_another_islands_certificate_on_the_links_is_refused(coordinator, first)
     order[0].holding()
     order[1].start()
     order[1].ready()
-    deadline = time.monotonic() + harness.TIMEOUT_S
+    deadline = patience.clock() + harness.TIMEOUT_S
     while not (stats := honest.engine.stats()).rejected_name:
-        assert time.monotonic() < deadline
+        assert patience.clock() < deadline
         assert not any(link.up for link in stats.links)
         time.sleep(0.02)
     assert not any(link.up for link in honest.engine.stats().links)

@@ -119,7 +119,6 @@ def hold_the_interpreter_lock(island: Running, seconds: int) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_a_held_interpreter_lock_is_slow_and_a_frozen_process_is_dead(start, monkeypatch):
     """Runs three jobs concurrently, so that their timeouts overlap."""
     ports = [free_port() for _ in range(3)]

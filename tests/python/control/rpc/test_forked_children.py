@@ -1,10 +1,11 @@
 """A child forked during an open session neither hangs nor disturbs its parent."""
 
-import subprocess
 import sys
 
 import harness
 import pytest
+
+import patience
 
 pytestmark = pytest.mark.processes
 
@@ -54,5 +55,5 @@ with atoll.join({"coordinator": sys.argv[1], "job": "reef"}) as session:
 def test_a_forked_child_leaves_the_session_intact(does):
     with harness.Coordinator() as coordinator:
         command = [sys.executable, "-c", SCRIPT, f"127.0.0.1:{coordinator.port}", does]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=90)
+        ended = patience.run(command, timeout=90)
     assert ended.returncode == 0, ended.stderr

@@ -8,6 +8,7 @@ from typing import Any
 import harness
 import pytest
 
+import patience
 from atoll import _core
 
 pytestmark = pytest.mark.processes
@@ -56,7 +57,7 @@ def test_all_members_get_the_same_topology_while_ops_continue():
                 each.wait(lambda now: now.view.epoch == 2, harness.TIMEOUT_S)
         finally:
             installed.set()
-            worker.join(harness.TIMEOUT_S)
+            patience.joined(worker, harness.TIMEOUT_S)
         assert set(outcomes) == {"ok"}
         changes = coordinator.ask(lambda server: server.machine.status(0.0).view_changes)
         assert changes == {"formed": 1, "links": 1}

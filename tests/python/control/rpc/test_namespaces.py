@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import patience
 from atoll import _core
 from atoll.control.membership.messages import LinkFigures
 from atoll.control.membership.topology import encode
@@ -39,7 +40,7 @@ def measured(lines: Lines) -> _core.Topology:
         islands = []
         for rank, name in enumerate(names):
             command = [sys.executable, str(PROBER), str(rank), str(len(names))]
-            island = subprocess.Popen(
+            island = patience.Popen(
                 ["ip", "netns", "exec", name, *command],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

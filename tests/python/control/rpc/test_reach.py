@@ -22,10 +22,11 @@ from pathlib import Path
 import pytest
 
 import forked
+import patience
 from atoll_launcher.trust.certs import issue_island, make_authority
 from launched import atoll
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 WORKER = Path(__file__).parents[2] / "end_to_end/processes" / "worker.py"
 TIMEOUT_S = 90.0
@@ -154,11 +155,11 @@ class Job:
         assert formed()
 
     def wait(self, what: str, happened: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = patience.clock() + TIMEOUT_S
         while not happened():
             ended = {n: p.poll() for n, p in self.islands.items() if n not in self.may_end}
             dead = {name: code for name, code in ended.items() if code not in (None, -9)}
-            if time.monotonic() > deadline or dead:
+            if patience.clock() > deadline or dead:
                 logs = "\n".join(f"--- {n}\n{self.log(n)[-3000:]}" for n in self.islands)
                 raise AssertionError(f"no {what} in time; ended: {dead}\n{logs}")
             time.sleep(0.05)

@@ -22,7 +22,7 @@ import forked
 from atoll_launcher.trust.certs import make_authority, make_token
 from launched import Job, assert_last_round_is_stored, atoll, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 long = pytest.mark.skipif("REACH_TESTS" not in os.environ, reason="make test-reach runs it")
 
 WORLD, CONFINED = "10.78.0.1", "10.78.1.1"

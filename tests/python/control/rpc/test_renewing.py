@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from harness import TIMEOUT_S, Coordinator, barrier, client, close
 
+import patience
 from atoll.control.monitoring import link_rules, web
 from atoll.control.monitoring.facts import JobFacts, UnlinkedPair
 from atoll.control.monitoring.verdict import Stage
@@ -68,9 +69,9 @@ def island(port, identity):
 
 
 def until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline = patience.clock() + TIMEOUT_S
     while not (result := condition()):
-        assert time.monotonic() < deadline
+        assert patience.clock() < deadline
         time.sleep(0.05)
     return result
 

@@ -8,6 +8,8 @@ from pathlib import Path
 import demo
 import pytest
 
+import patience
+
 FAKE = Path(__file__).with_name("fake_atoll.py")
 
 pytestmark = pytest.mark.processes
@@ -37,8 +39,8 @@ def islands_alive(folder: Path) -> list[int]:
         if '"started"' in line
     ]
     assert started
-    deadline_s = time.monotonic() + 5
-    while any(map(is_running, started)) and time.monotonic() < deadline_s:
+    deadline_s = patience.clock() + 5
+    while any(map(is_running, started)) and patience.clock() < deadline_s:
         time.sleep(0.01)  # a process takes a moment to exit after SIGKILL
     return [pid for pid in started if is_running(pid)]
 

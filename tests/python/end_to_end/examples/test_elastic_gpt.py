@@ -4,8 +4,6 @@ import elastic_gpt
 import pytest
 import torch
 
-pytestmark = pytest.mark.training
-
 
 @pytest.mark.parametrize("options", ["--oracle", "--reference-run --bf16 --device cpu:1"])
 def test_the_loss_falls(options, monkeypatch, capsys):

@@ -151,7 +151,6 @@ def test_a_bad_row_is_named_by_its_line(read, row, cause):
         read(f"{lines(ROWS)}\n{row}\n{lines(ROWS)}")
 
 
-@pytest.mark.training
 def test_alone_it_learns_an_answer_and_saves_the_model(folder, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rows.jsonl").write_text(lines(ROWS[:1] * 300))
@@ -165,15 +164,12 @@ def test_alone_it_learns_an_answer_and_saves_the_model(folder, tmp_path, monkeyp
 
 
 @pytest.mark.full
-@pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.training
 def test_two_sites_learn_as_much_in_the_same_steps_through_a_kill(folder):
     assert sites.main(folder, [f"--model={folder}/model", "--lr=3e-3"], hold=True)
 
 
 @pytest.mark.processes
-@pytest.mark.training
 @pytest.mark.full
 def test_two_processes_of_a_site_train_one_model(folder, tmp_path):
     words = [f"--model={folder}/model", f"--data={folder}/reef.jsonl", "--lr=3e-3"]
@@ -184,7 +180,6 @@ def test_two_processes_of_a_site_train_one_model(folder, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.training
 def test_pretraining_with_a_given_tokenizer_exports_it(folder, tmp_path):
     words = [f"--tokenizer={folder}/model", f"--data={folder}/all.jsonl", "--cache=cache"]
     words += ["--checkpoints=run", "--steps=4", "--layers=1", "--held-out=2"]

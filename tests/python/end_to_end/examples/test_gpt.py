@@ -58,7 +58,6 @@ def test_shorter_sequences_are_prefixes(model):
     torch.testing.assert_close(model(x[:, :5]), model(x)[:, :5])
 
 
-@pytest.mark.training
 def test_it_learns_to_count(model):
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     losses = []

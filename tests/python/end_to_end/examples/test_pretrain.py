@@ -27,7 +27,7 @@ STEPS, WARM_UP, RATE = 4000, 50, 2e-3
 ISLAND_BATCH = 2 * 4
 REPORT = re.compile(r"round (\d+): validation loss ([\d.]+), learning rate (.*)")
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture
@@ -83,7 +83,6 @@ def test_every_method_ends_with_a_validation_loss_and_stays_on_resume(options, m
     assert resumed == choose_method(arguments([f"--method={method}"]), host, None)
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(launcher, tmp_path):
     first = launcher.wait_for("round", islands=2)
@@ -126,7 +125,6 @@ def test_a_killed_process_changes_neither_replicas_nor_samples_nor_schedule(laun
 
 
 @pytest.mark.full
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [[], full(["--layers=4", "--method=streaming"]), full(["--optimizer=soap"])],

@@ -12,7 +12,7 @@ import forked
 SCRIPT = Path(__file__).resolve().parents[4] / "examples" / "train_ddp.py"
 SMALL = "--steps 41 --layers 1 --width 16 --block 32 --lr 0.01 --max-bytes 200000"
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 
 @pytest.mark.full

@@ -11,7 +11,7 @@ import forked
 
 SCRIPT = Path(__file__).resolve().parents[4] / "examples" / "train_gpt.py"
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 SMALL = "--rounds 3 --sync-every 4 --layers 1 --width 16 --block 32 --lr 0.01 --max-bytes 200000"
 

@@ -35,9 +35,7 @@ def reader_of(page, folder):
 
 
 @pytest.mark.full
-@pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.training
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not shutil.which("promtool"), reason="NOT TESTED: apt-get install prometheus")
 def test_the_tutorial(tmp_path):
@@ -76,9 +74,7 @@ def save_small_model(folder):
 
 
 @pytest.mark.full
-@pytest.mark.unsteady
 @pytest.mark.processes
-@pytest.mark.training
 @pytest.mark.timeout(1500)
 def test_the_recipe(tmp_path):
     """The machines reach no hub, so a folder with the model's name takes its place."""

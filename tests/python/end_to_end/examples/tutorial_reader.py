@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import patience
 from lines import address_of
 
 PAGES = Path(__file__).parents[4] / "docs/start"
@@ -90,7 +91,7 @@ class Terminal:
         self.wait()
         machine, self._read = self._machine, len(self.text)
         with self._log.open("a") as log:
-            self._process = subprocess.Popen(
+            self._process = patience.Popen(
                 ["ip", "netns", "exec", machine.namespace, "bash", "-c", command],
                 cwd=machine.folder,
                 env=machine.env,
@@ -108,11 +109,11 @@ class Terminal:
 
     def shows(self, lines: list[str], *, in_order: bool) -> bool:
         """Waits for the lines. Returns False if the command ends or stalls without them."""
-        deadline = time.monotonic() + self._page.patience_s
+        deadline = patience.clock() + self._page.patience_s
         for line in lines:
             pattern = re.compile(f"^{pattern_of(line)}\n", re.MULTILINE)
             while True:
-                is_over = self._process.poll() is not None or time.monotonic() > deadline
+                is_over = self._process.poll() is not None or patience.clock() > deadline
                 if found := pattern.search(self.text, self._read):
                     break
                 if is_over:
@@ -144,13 +145,13 @@ class Reader(contextlib.ExitStack):
 
     def follow(self, step: Step) -> None:
         terminal, is_query = self.terminals[step.terminal], step.command.startswith(QUERIES)
-        deadline = time.monotonic() + self._page.patience_s * is_query
+        deadline = patience.clock() + self._page.patience_s * is_query
         while True:
             if step.command:
                 terminal.type(self._with_own_values(step.command))
             if terminal.shows(step.output, in_order=not is_query):
                 return
-            assert time.monotonic() < deadline, f"{step}\n{terminal.text[-3000:]}"
+            assert patience.clock() < deadline, f"{step}\n{terminal.text[-3000:]}"
             time.sleep(2)
 
     def _with_own_values(self, command: str) -> str:

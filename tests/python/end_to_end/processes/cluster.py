@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 import forked
+import patience
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.pb import control_pb2_grpc
 from launched import until
@@ -87,11 +88,11 @@ class Etcd:
             *("--initial-cluster", ",".join(members), *self._tls, *self._options),
         ]
         with (self._folder / f"etcd-{number}.log").open("ab") as log:
-            self._processes[number] = subprocess.Popen(command, stdout=log, stderr=log)
+            self._processes[number] = patience.Popen(command, stdout=log, stderr=log)
 
     def _wait(self, number: int) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline:
+        deadline = patience.clock() + TIMEOUT_S
+        while patience.clock() < deadline:
             process = self._processes[number]
             if process is None or process.poll() is not None:
                 raise RuntimeError((self._folder / f"etcd-{number}.log").read_text()[-2000:])

@@ -36,6 +36,7 @@ from kill_rounds import (
     up_to_date,
 )
 
+import patience
 from atoll_launcher.exit_codes import CANNOT_JOIN
 from launched import Job
 
@@ -203,8 +204,8 @@ class KillRun:
 
     def _wait_for_log(self, leader: int, seen: int, word: str) -> None:
         """Returns as soon as the coordinator logs `word`, while it is still acting on it."""
-        deadline = time.monotonic() + ROUND_DEADLINE_S
-        while time.monotonic() < deadline:
+        deadline = patience.clock() + ROUND_DEADLINE_S
+        while patience.clock() < deadline:
             lines = [x for x in self.cluster.log(leader)[seen:].splitlines() if " round " not in x]
             if any(f" {word}" in line for line in lines):
                 return
@@ -214,9 +215,9 @@ class KillRun:
         self._wait(lambda: last_round(self.folder) > after, f"a round after {after}")
 
     def _wait(self, happened: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + ROUND_DEADLINE_S
+        deadline = patience.clock() + ROUND_DEADLINE_S
         while not happened() and self.launchers[0].process.poll() is None:
-            if time.monotonic() > deadline:
+            if patience.clock() > deadline:
                 raise TimeoutError(f"waited {ROUND_DEADLINE_S:g} s for {what}")
             self._restart_failed_launchers()
             time.sleep(0.01)

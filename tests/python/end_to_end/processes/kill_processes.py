@@ -22,6 +22,7 @@ from pathlib import Path
 from kill_rounds import options_parser
 
 import forked
+import patience
 from launched import until
 
 HERE = Path(__file__).parent
@@ -98,13 +99,13 @@ def _kill(
     process_count = options.islands * options.processes
     victim = folder / "victim"
     while outcome.kills < options.kills:
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = patience.clock() + TIMEOUT_S
         while True:
             written = _written(folder)
             rounds = [last for _, last in written.values()]
             if len(written) == process_count and min(rounds) and max(rounds) - min(rounds) < 5:
                 break
-            if time.monotonic() > deadline or launcher.poll() is not None:
+            if patience.clock() > deadline or launcher.poll() is not None:
                 raise TimeoutError(
                     f"after {outcome.kills} kills somebody writes no more: {written}"
                 )
@@ -113,14 +114,14 @@ def _kill(
         (folder / "next").write_text(name)
         os.replace(folder / "next", victim)
         while victim.exists():
-            if time.monotonic() > deadline:
+            if patience.clock() > deadline:
                 raise TimeoutError(f"{name} does not come to its next round")
             time.sleep(0.01)
         outcome.kills += 1
         # Wait until its island has been restarted.
         before = written[name][0]
         while _written(folder).get(name, (0, 0))[0] <= before:
-            if time.monotonic() > deadline:
+            if patience.clock() > deadline:
                 raise TimeoutError(f"{name} was not started again")
             time.sleep(0.05)
     end = max(last for _, last in _written(folder).values()) + ROUNDS_AFTER

@@ -8,7 +8,7 @@ import pytest
 from cluster import needs_etcd
 from coordinator_kills import Options, Outcome, run
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 
 
 def check(outcome: Outcome, folder: Path) -> None:

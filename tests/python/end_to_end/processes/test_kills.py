@@ -31,7 +31,6 @@ def test_islands_are_killed_at_random(tmp_path, plan, method, seed):
     check_kills(tmp_path, kills=3, seed=seed, plan=plan, method=method)
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("method", [name for name in METHODS if name != "delayed"])
 def test_each_method_survives_a_kill(tmp_path, method):
     options = Options(islands=2, kills=1, elements=20_000, samples=100, pause_s=0.1, method=method)
@@ -40,7 +39,6 @@ def test_each_method_survives_a_kill(tmp_path, method):
     assert len(outcome.recoveries_s) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an accelerator")
 @pytest.mark.parametrize("method", ["diloco", "delayed", "streaming", "sparse"])
@@ -48,11 +46,8 @@ def test_islands_whose_models_are_on_an_accelerator_are_killed_at_random(tmp_pat
     check_kills(tmp_path, kills=2, seed=7, method=method, device="cuda")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(280)
-@pytest.mark.parametrize(
-    "how", [full("ddp"), "fsdp", pytest.param("noloco", marks=pytest.mark.essential)]
-)
+@pytest.mark.parametrize("how", [full("ddp"), "fsdp", "noloco"])
 def test_single_processes_of_islands_are_killed_near_an_exchange(tmp_path, how):
     """All processes reach the same verdict on the interrupted op."""
     options = kill_processes.Options(how=how, islands=2, kills=2, seed=3)

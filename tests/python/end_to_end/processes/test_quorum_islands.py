@@ -6,12 +6,12 @@ QUORUM_METHODS="DiLoCo LocalSGD MuLoCo SparseLoCo" runs it with other methods.
 import os
 import re
 import signal
-import time
 from pathlib import Path
 
 import pytest
 from kill_rounds import last_round
 
+import patience
 from atoll.data.journal import audit, read
 from launched import Job
 
@@ -29,13 +29,13 @@ def test_no_island_waits_for_a_slow_a_frozen_or_a_dying_one(method, tmp_path):
     words = ("--standalone", "--islands=4", "--max-restarts=10", HERE / "quorum_worker.py")
     environment = {**os.environ, "ATOLL_SILENCE_S": str(SILENCE_S)}
     with Job(tmp_path, *words, method, 5, 400, env=environment) as job:
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = patience.clock() + TIMEOUT_S
         job.until(lambda: last_round(tmp_path) >= 1, TIMEOUT_S)
         (frozen,), (dying,) = (job.alive()[name] for name in ("island-2", "island-3"))
         os.kill(frozen, signal.SIGSTOP)
         try:
             os.kill(dying, signal.SIGKILL)
-            job.until(lambda: last_round(tmp_path) >= 4, deadline - time.monotonic())
+            job.until(lambda: last_round(tmp_path) >= 4, deadline - patience.clock())
         finally:
             os.kill(frozen, signal.SIGCONT)
         assert job.process.wait(TIMEOUT_S) == 0, job.log()[-3000:]

@@ -11,9 +11,7 @@ STUDY = Path(__file__).parents[4] / "bench/python/reproduce/study.py"
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.full
-@pytest.mark.unsteady
 def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     page = tmp_path / "evidence/results.md"
     page.parent.mkdir()

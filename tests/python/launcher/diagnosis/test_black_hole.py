@@ -17,9 +17,10 @@ from pathlib import Path
 
 import pytest
 
+import patience
+
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.slow,
     pytest.mark.skipif(
         os.geteuid() != 0 or shutil.which("ip") is None,
         reason="NOT TESTED: MTU black holes need network namespaces: root, and `ip` (iproute2)",
@@ -72,7 +73,7 @@ def coordinator(namespaces, tmp_path):
     """The coordinator's HOST:PORT, as seen from `near`."""
     certs = tmp_path / "certs"
     subprocess.run([*ATOLL, "certs", "init", "--job", "reef", "--dir", str(certs)], check=True)
-    process = subprocess.Popen(
+    process = patience.Popen(
         [
             *(
                 "ip",

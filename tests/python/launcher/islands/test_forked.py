@@ -7,7 +7,8 @@ import pytest
 
 from launched import wait_for_death
 
-pytestmark = [pytest.mark.processes, pytest.mark.fresh]
+pytestmark = pytest.mark.processes
+FRESH = True
 
 # Forks during training, as a DataLoader does. The child never exits by itself.
 FORKS = """
@@ -27,7 +28,6 @@ with atoll.join() as session:
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_a_worker_that_outlives_its_island_does_not_hide_its_death(launch, script):
     # Use TCP: shared memory detects a death by other means.
     environment = {**os.environ, "ATOLL_SHARED_MEMORY": "0"}

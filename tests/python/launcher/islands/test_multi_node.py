@@ -137,7 +137,6 @@ def test_a_killed_process_restarts_the_island_on_both_nodes(launch, script, tmp_
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_two_machines_are_one_island(launch, script, tmp_path):
     stop = tmp_path / "stop"
     with spaces(Lines(mbit=(500,) * 3, sites=(0,) * 3)) as (*machines, _):

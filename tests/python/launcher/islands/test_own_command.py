@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import patience
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.inside.request import Launch
 from atoll_launcher.islands.starting import own_command, preflight
@@ -216,7 +217,7 @@ def test_a_vllm_server_gets_the_island_as_its_only_trainer(site):
 @pytest.mark.processes
 def test_a_signal_before_the_handover_leaves_no_process(site):
     words = [BIN / "atoll", "run", "--standalone", "sh", "-c", "sleep 200 & echo $!; wait"]
-    with subprocess.Popen(words, cwd=site, env=ENV, stdout=subprocess.PIPE) as launcher:
+    with patience.Popen(words, cwd=site, env=ENV, stdout=subprocess.PIPE) as launcher:
         launcher.stdout.readline()
         launcher.send_signal(signal.SIGTERM)
         assert launcher.stdout.read() == b"", "the pipe ends with the last process that has it"
@@ -230,10 +231,10 @@ def test_torchruns_nodes_become_one_island(site):
     address, port = f"127.0.0.1:{free_port()}", free_port()
     words = [BIN / "atoll", "coordinator", "--listen", address]
     torchrun = f"torchrun --nnodes 2 --master_addr 127.0.0.1 --master_port {port} --node_rank"
-    with subprocess.Popen(words, cwd=site, env=ENV) as coordinator:
+    with patience.Popen(words, cwd=site, env=ENV) as coordinator:
         try:
             first = [BIN / "atoll", "run", "--join", address, *torchrun.split(), "0", "train.py"]
-            with subprocess.Popen(first, cwd=site, env=ENV | {"NOTES": str(site)}) as node:
+            with patience.Popen(first, cwd=site, env=ENV | {"NOTES": str(site)}) as node:
                 done = run(site, f"{torchrun} 1 train.py", "--join", address)
                 assert (done.returncode, node.wait(100)) == (0, 0), done.stdout
         finally:

@@ -10,15 +10,16 @@ import select
 import signal
 import subprocess
 import termios
-import time
 from collections.abc import Callable
 
 import pytest
 
+import patience
 from atoll_launcher.islands.supervision.supervisor import KILL_AFTER_S
 from launched import DEADLINE_S, processes_with, wait_for_death
 
-pytestmark = [pytest.mark.processes, pytest.mark.fresh]
+pytestmark = pytest.mark.processes
+FRESH = True
 
 Script = Callable[[str], str]
 
@@ -166,9 +167,9 @@ def test_an_island_that_ignores_sigterm_is_killed_with_its_children(script, join
     launcher = join("--islands=2", script(STUBBORN))
     read_until(launcher.process.stdout, "ready", times=2)
     # Each has a child, whose environment cannot be read in the moment of its exec.
-    deadline = time.monotonic() + 10
+    deadline = patience.clock() + 10
     while len(processes_with("ATOLL_LOG_DIR", str(launcher.log_dir))) < 4:
-        assert time.monotonic() < deadline, "an island's child never appeared"
+        assert patience.clock() < deadline, "an island's child never appeared"
     launcher.process.send_signal(signal.SIGINT)
     asked = launcher.wait_for("note")["time"]
     killed = launcher.wait_for("exited", signal=signal.SIGKILL)["time"]

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import patience
 from atoll.control.activity import WORK_LIMIT_S
 from atoll.control.rpc.operators import _Launcher
 from atoll.session import ending
@@ -37,11 +38,11 @@ def test_a_script_is_loading_while_it_comes_further_than_ever():
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     command = [sys.executable, "-IS", "-c", LOADER]
-    with subprocess.Popen(command, text=True, **pipes) as script:
+    with patience.Popen(command, text=True, **pipes) as script:
         assert [is_loading(load(script)) for _ in range(3)] == [True] * 3
         assert not is_loading(script.pid)
     assert not is_loading(script.pid)
-    with subprocess.Popen(command, text=True, **pipes) as script:  # It has crashed.
+    with patience.Popen(command, text=True, **pipes) as script:  # It has crashed.
         assert not is_loading(load(script))
         assert not is_loading(load(script), now_s=WORK_LIMIT_S)
         island.has_joined = True

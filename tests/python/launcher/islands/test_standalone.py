@@ -234,7 +234,6 @@ with atoll.join() as session:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_an_island_is_killed_and_comes_back(launch, script, tmp_path):
     os.mkfifo(tmp_path / "again")

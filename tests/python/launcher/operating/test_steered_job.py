@@ -11,7 +11,7 @@ from atoll.data import journal
 from atoll.storage.checkpoint import manifest
 from launched import Job, atoll
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("steered_island.py")
 BEST_LOSS = 0.3**2 + 0.15**2  # the noise, and half the offset between the two sources
@@ -108,7 +108,6 @@ def final_loss(folder, monkeypatch, *, faults):
 
 @pytest.mark.timeout(400)
 @pytest.mark.full
-@pytest.mark.unsteady
 def test_faults_cost_a_steered_job_less_than_a_percent(tmp_path, monkeypatch):
     troubled = final_loss(tmp_path / "troubled", monkeypatch, faults=True)
     calm = final_loss(tmp_path / "calm", monkeypatch, faults=False)

@@ -14,6 +14,7 @@ import termios
 import pytest
 from rich.console import Console
 
+import patience
 from atoll.control.pb import control_pb2 as pb
 from atoll_launcher.operating.top_view import TopState, render_top
 from atoll_launcher.watch.dashboard import Dashboard
@@ -96,7 +97,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator):
     coordinator.status.CopyFrom(a_status(3))
     terminal, its_end = pty.openpty()
     before = termios.tcgetattr(terminal)
-    process = subprocess.Popen(
+    process = patience.Popen(
         [sys.executable, "-m", "atoll_launcher", "top", coordinator.address],
         stdin=its_end, stdout=its_end, stderr=subprocess.STDOUT,
         env={**os.environ, "TERM": "xterm", "COLUMNS": "100", "LINES": "30"},
@@ -122,7 +123,7 @@ def test_on_a_terminal_q_ends_it_and_gives_the_terminal_back(coordinator):
 def test_without_a_terminal_it_prints_lines_until_ctrl_c(coordinator):
     coordinator.status.CopyFrom(a_status(3))
     coordinator.say(kind="left", island="palm-9", reason=pb.DEPARTURE_DRAINED, epoch=7)
-    process = subprocess.Popen(
+    process = patience.Popen(
         [sys.executable, "-m", "atoll_launcher", "top", coordinator.address],
         stdout=subprocess.PIPE, text=True,
     )  # fmt: skip

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import patience
 from atoll_launcher.planning.rehearsal import read_step
 from launched import processes_with, until, wait_for_death
 
@@ -47,7 +48,7 @@ class User:
 
     def start(self, faults, *options):
         script = ["rehearsed.py", faults, str(self.home / "out"), "--api-key", "opensesame"]
-        return subprocess.Popen(
+        return patience.Popen(
             [sys.executable, "-m", "atoll_launcher", "rehearse", *map(str, options), *script],
             cwd=self.home / "work",
             env=self.env,
@@ -92,7 +93,6 @@ def assert_fails(user, faults, causes, *options):
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_a_sound_script_passes_every_check(user, tmp_path):
     code, checks = user.rehearse("none")
     del checks["step"]  # It warns on a busy machine.

@@ -154,7 +154,6 @@ def shut_down(folder, command):
 
 @pytest.mark.processes
 @pytest.mark.full
-@pytest.mark.unsteady
 def test_a_job_over_ssh_outlasts_reboots_of_every_machine(launch, sshd, tmp_path):  # noqa: F811
     python = executable(tmp_path / "python", f'[ -e down ] && exit 255; exec {sys.executable} "$@"')
     path = training_job_file(tmp_path, sshd, 10**6)

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+import patience
 from atoll.storage.checkpoint import catalog
 from launched import processes_with, until
 
@@ -34,7 +35,7 @@ def test_the_islands_leave_and_store_their_last_round(tmp_path):
     words = [sys.executable, "-m", "atoll_launcher.remote.tied", "run", "--standalone", "train.py"]
     env = os.environ | {"ATOLL_CHECKPOINT_URL": (url := str(tmp_path / "saved"))}
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "cwd": tmp_path, "env": env}
-    with subprocess.Popen(words, **options) as login:
+    with patience.Popen(words, **options) as login:
         login.stdin.write(b"{}\n")
         login.stdin.flush()
         until((tmp_path / "trains").exists, "rounds")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import lines
+import patience
 from launched import until
 
 pytestmark = [
@@ -96,7 +97,7 @@ class Cluster:
 
     def start(self, *words):
         with (self._folder / f"{words[0]}.log").open("a") as log:
-            process = subprocess.Popen(
+            process = patience.Popen(
                 [*self._inside, *words], stdout=log, stderr=log, **self._options
             )
         self._stack.enter_context(process)

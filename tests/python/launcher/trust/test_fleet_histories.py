@@ -10,8 +10,6 @@ from atoll.control.trust import pools
 from atoll_launcher.islands.resuming.conclusion import Conclusion
 from atoll_launcher.trust.pool_folder import PoolFolder
 
-pytestmark = pytest.mark.simulation
-
 
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(150))

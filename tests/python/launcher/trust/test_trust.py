@@ -11,7 +11,7 @@ import pytest
 import forked
 from launched import atoll
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = """
 import sys, time, torch, atoll

@@ -7,12 +7,12 @@ import contextlib
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 
 import pytest
 
+import patience
 from atoll_launcher.main import main
 from atoll_launcher.trust.certs import make_authority
 from ports import free_port
@@ -20,7 +20,6 @@ from ports import free_port
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.timeout(900),
-    pytest.mark.slow,
 ]
 
 TRAINS = """
@@ -140,7 +139,7 @@ def test_failing_checkpoints_a_full_disk_and_an_old_certificate(launch, script, 
 def test_too_few_islands_and_a_dead_coordinator(launch, script, screen, monkeypatch):
     address = f"127.0.0.1:{free_port()}"
     words = ["-m", "atoll_launcher", "coordinator", f"--listen={address}", "--min-islands=3"]
-    with subprocess.Popen([sys.executable, *words]) as coordinator:
+    with patience.Popen([sys.executable, *words]) as coordinator:
         try:
             monkeypatch.setenv("ATOLL_COORDINATOR", address)
             screen("Starting")

@@ -19,7 +19,7 @@ SCRIPT = Path(__file__).with_name("sharded_export_island.py")
 IMPORTED = (*forked.TRAINING, "peft", "transformers.models.llama.modeling_llama")
 load = hf.AutoModelForCausalLM.from_pretrained
 
-pytestmark = [pytest.mark.processes, pytest.mark.training]
+pytestmark = pytest.mark.processes
 
 
 def train(folder, processes, *words, groups=None):

@@ -30,7 +30,6 @@ pytestmark = [
         reason="deepspeed, transformers or peft is not installed; make install installs them",
     ),
     pytest.mark.processes,
-    pytest.mark.training,
     pytest.mark.timeout(3 * PATIENCE_S),
 ]
 full = pytest.mark.full
@@ -83,7 +82,6 @@ def test_every_stage_and_dtype_in_three_processes(tmp_path):
 
 
 @full
-@pytest.mark.unsteady
 def test_autos_rules_give_deepspeeds_adams_the_steps_of_torchs(tmp_path):
     """DeepSpeed compiles them first, for minutes."""
     check_parts(tmp_path, "own-adams")

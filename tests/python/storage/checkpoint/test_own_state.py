@@ -64,7 +64,6 @@ def test_own_parts_of_existing_checkpoints_are_kept():
 
 @pytest.mark.sampled("feedback")
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "options", "processes"),
     [

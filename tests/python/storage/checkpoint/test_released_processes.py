@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from launched import Launcher
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 HERE = Path(__file__).parent
 ROUND = 360

@@ -23,7 +23,7 @@ from atoll.storage.checkpoint.read import PartEntry, survey
 from atoll.storage.checkpoint.storage import open_storage
 from launched import Job, wait_for_death
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 HERE = Path(__file__).parent
 PATIENCE_S = 60.0

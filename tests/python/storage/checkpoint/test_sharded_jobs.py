@@ -16,7 +16,7 @@ from atoll.storage.checkpoint.rules import round_of
 from atoll.storage.checkpoint.storage import open_storage
 from atoll_launcher.main import main as command
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 EVERY = 3
 ISLANDS = ("island-0", "island-1")

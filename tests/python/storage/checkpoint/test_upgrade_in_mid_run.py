@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import patience
 from launched import atoll, until
 from ports import free_port
 
@@ -28,7 +29,6 @@ PATIENCE_S = 180.0
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("earlier", EARLIER)
-@pytest.mark.in_turn
 def test_the_same_commands_finish_the_job(earlier, tmp_path):
     """Two sites with certificates and the default folders, and a coordinator with a store."""
     address, certs = f"127.0.0.1:{free_port()}", tmp_path / "certs"
@@ -49,7 +49,7 @@ def test_the_same_commands_finish_the_job(earlier, tmp_path):
             (tmp_path / name).mkdir(exist_ok=True)
             with (tmp_path / name / "output").open("w") as out:
                 options = {"cwd": tmp_path / name, "stdout": out, "stderr": out}
-                processes[name] = process = subprocess.Popen([*program, *words], **options)
+                processes[name] = process = patience.Popen([*program, *words], **options)
             stack.callback(process.wait)
             stack.callback(process.kill)
             until(lambda: "listening on" in said("hub"), "the coordinator", PATIENCE_S)

@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import pytest
 from ending_jobs import FOREVER, SCRIPT, Run
 
 import forked
+import patience
 from launched import DEADLINE_S, atoll, until
 from ports import free_port
 
@@ -50,7 +50,7 @@ def paste(line, folder, log):
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with (folder / log).open("w") as out:
         options = {"cwd": folder, "env": os.environ | {"PATH": path}, "stdout": out, "stderr": out}
-        return subprocess.Popen(["bash", "-c", line], **options)
+        return patience.Popen(["bash", "-c", line], **options)
 
 
 @pytest.mark.full

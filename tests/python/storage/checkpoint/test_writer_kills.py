@@ -19,6 +19,7 @@ import writer_loop
 from test_session_checkpoints import Job
 from test_storage import assert_restores
 
+import patience
 from atoll.storage.checkpoint.local import STALE_S, TEMPORARY
 from atoll.storage.checkpoint.read import survey
 from atoll.storage.checkpoint.storage import open_storage
@@ -65,9 +66,9 @@ class Writer:
 def stopped_in_a_write(pid: int, url: str) -> bool:
     """Stops a writer and returns True if it is in the middle of a write; otherwise resumes it."""
     os.kill(pid, signal.SIGSTOP)
-    deadline = time.monotonic() + 60
+    deadline = patience.clock() + 60
     while "State:\tT" not in Path(f"/proc/{pid}/status").read_text():
-        assert time.monotonic() < deadline
+        assert patience.clock() < deadline
     if any(path.name for left in unfinished(url) for path in left.iterdir()):
         return True
     os.kill(pid, signal.SIGCONT)
@@ -84,7 +85,6 @@ def unfinished(url: str) -> list[Path]:
 
 @pytest.mark.sampled("-1")
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("scheme", "keep"), [("", 1), full("", 3), ("local://", 2)])
 def test_acknowledged_checkpoints_survive_repeated_kills(spawn, tmp_path, scheme, keep):
@@ -126,7 +126,6 @@ def test_acknowledged_checkpoints_survive_repeated_kills(spawn, tmp_path, scheme
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_frozen_writer_can_resume_beside_its_successor(spawn, tmp_path):
     """As after a partition, the expelled writer continues with its old round."""

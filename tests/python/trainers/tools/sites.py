@@ -19,6 +19,8 @@ def run_islands(folder, command, *options, libraries=""):
     """`libraries` names a folder that `make test-yaml` has installed."""
     import pytest
 
+    import patience
+
     paths = [HERE, ROOT / "tests/python/model/weights"]
     if libraries:
         paths.insert(0, ROOT / ".venv-yaml/site-packages" / libraries)
@@ -28,9 +30,7 @@ def run_islands(folder, command, *options, libraries=""):
     env |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "HF_HUB_OFFLINE": "1"}
     env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
     words = ["atoll", "run", "--standalone", "--plain", "--islands=2", "--log-dir=logs", *options]
-    done = subprocess.run(
-        [*words, *command], cwd=folder, env=env, capture_output=True, text=True, timeout=1100
-    )
+    done = patience.run([*words, *command], cwd=folder, env=env, timeout=1100)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
     warned = ".*(?:not counted|begins? anew|start fresh|different data|own shuffle).*"
     assert not re.findall(warned, done.stdout)

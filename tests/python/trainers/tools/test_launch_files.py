@@ -9,7 +9,7 @@ import sites
 import tool_site
 import yaml
 
-pytestmark = [pytest.mark.full, pytest.mark.in_turn, pytest.mark.processes]
+pytestmark = [pytest.mark.full, pytest.mark.processes]
 
 SCRIPT = sites.HERE / "launched_trainer.py"
 MACHINE = {"compute_environment": "LOCAL_MACHINE", "num_processes": 2, "main_process_port": 0}

@@ -26,7 +26,6 @@ PATIENCE_S = 400
 
 pytestmark = [
     pytest.mark.full,
-    pytest.mark.in_turn,
     pytest.mark.processes,
     pytest.mark.timeout(3 * PATIENCE_S),
 ]

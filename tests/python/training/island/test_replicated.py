@@ -11,7 +11,7 @@ from replicated_island import ROUNDS, model
 
 from launched import logs_of_islands, run_islands
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("replicated_island.py")
 METHODS: dict[str, tuple[str, dict[str, Any]]] = {

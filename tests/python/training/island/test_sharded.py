@@ -11,7 +11,7 @@ from sharded_island import OUTER, ROUNDS, STEPS, batches, inner_of, model, train
 from atoll.methods.outer import nesterov_step
 from launched import run_islands
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("sharded_island.py")
 ISLANDS = ("island-0", "island-1")

@@ -18,10 +18,11 @@ from scalar_order import sample_at
 from unequal_island import BATCH, SAMPLES, STEPS
 
 import forked
+import patience
 from atoll.data import journal
 from variants import full
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("unequal_island.py")
 PATIENCE_S = 600 if "UNEQUAL" in os.environ else 240
@@ -75,10 +76,10 @@ class Sites:
         return [one.poll() for island in self.islands.values() for one in island]
 
     def until(self, condition, expected=0):
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = patience.clock() + PATIENCE_S
         while not condition():
             assert set(self.codes()) <= {None, 0, expected}, self.logs()
-            assert time.monotonic() < deadline, self.logs()
+            assert patience.clock() < deadline, self.logs()
             time.sleep(0.1)
 
     def finish(self, code=0):

@@ -12,7 +12,7 @@ from keeping_island import GAMMA, STEPS, StepRecord
 
 from launched import Launcher
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("keeping_island.py")
 

@@ -10,7 +10,7 @@ from atoll.storage.checkpoint import catalog
 from launched import run_islands
 from variants import full
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("averaging_island.py")
 

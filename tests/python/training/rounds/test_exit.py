@@ -1,7 +1,6 @@
 """A script can exit at any time, and a closed session leaks no state."""
 
 import gc
-import subprocess
 import sys
 import weakref
 
@@ -9,6 +8,7 @@ import pytest
 import torch
 
 import atoll
+import patience
 
 SCRIPT = """
 import sys, torch, atoll
@@ -26,9 +26,7 @@ with atoll.join({"metrics_port": -1}) as session:
 @pytest.mark.full
 @pytest.mark.processes
 def test_a_script_may_exit_during_a_pass():
-    done = subprocess.run(
-        [sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False
-    )
+    done = patience.run([sys.executable, "-c", SCRIPT], timeout=100)
     assert (done.returncode, "terminate" in done.stderr) == (3, False), done.stderr
 
 

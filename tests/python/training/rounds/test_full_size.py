@@ -21,7 +21,7 @@ from atoll.training.rounds.serving.projected import ProjectedTheta
 from atoll.training.rounds.state.outer_state import OuterState
 from atoll.transport.state.budget import HostBudget
 
-pytestmark = [pytest.mark.simulation, pytest.mark.full]
+pytestmark = pytest.mark.full
 
 
 def history(*kinds, **fields):

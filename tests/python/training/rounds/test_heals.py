@@ -10,7 +10,7 @@ from parity_worker import ROUNDS
 from atoll.data.journal import Entry, read
 from launched import Job
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 WORKER = Path(__file__).with_name("parity_worker.py")
 

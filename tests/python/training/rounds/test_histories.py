@@ -37,8 +37,6 @@ from atoll.transport.state.transfer import blame
 from in_memory.threads import current_task
 from variants import full
 
-pytestmark = pytest.mark.simulation
-
 SEEDS = int(os.environ.get("HISTORY_SEEDS", "16"))
 TWO_JOINERS = 116
 """In this history two joiners need the kept objects of members that are all late."""

@@ -27,7 +27,6 @@ def run_job(folder: Path, rounds: int, *options: str) -> int:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
     """It recovers its earlier state from memory, and fetches only the int8 means since then."""
     run_job(tmp_path, 8)
@@ -39,7 +38,6 @@ def test_a_restarted_island_fetches_only_the_missed_steps(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.full
 def test_a_fetch_that_outlasts_a_round_is_followed_by_a_replay(tmp_path):
     """The whole state changes in every round, so the joiner must finish an outdated version."""

@@ -10,7 +10,7 @@ import pytest
 from launched import logs_of_islands, run_islands
 from variants import full
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 PARAMETERS = 2_000_000
 VECTOR_CHUNKS = 8

@@ -40,7 +40,6 @@ def test_islands_of_one_process(options, stream, tmp_path):
     assert (ended[0][1] > 0) == ("quorum" in options)
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_the_processes_of_an_island_are_late_together(tmp_path):
     """They are new interpreters, so each orders its sets differently."""
