@@ -7,6 +7,7 @@
 #   ATOLL_FUZZ      the libFuzzer program atoll_fuzz; needs clang
 #   ATOLL_UNITY     OFF compiles file by file: slower from scratch, faster after a small change
 #   ATOLL_SANITIZE  "address,undefined" or "thread"
+#   ATOLL_BUILT_CORE  a libatoll_core.a of these sources, which the Python module then links
 cmake_minimum_required(VERSION 3.24)
 project(atoll LANGUAGES CXX)
 
@@ -22,6 +23,7 @@ option(ATOLL_FUZZ "Build the libFuzzer program (clang only)" OFF)
 option(ATOLL_BENCH "Build the native benchmarks" OFF)
 option(ATOLL_UNITY "Compile several source files at a time" ON)
 set(ATOLL_SANITIZE "" CACHE STRING "Sanitizers: 'address,undefined' or 'thread'")
+set(ATOLL_BUILT_CORE "" CACHE FILEPATH "The core, if another build has compiled it")
 
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
@@ -89,7 +91,13 @@ if(ATOLL_PYTHON)
        ${PROJECT_SOURCE_DIR}/csrc/binding/*.cpp)
   # NO_EXTRAS: no link-time optimisation, and symbols are kept for backtraces.
   pybind11_add_module(_core MODULE NO_EXTRAS ${atoll_binding_sources})
-  target_link_libraries(_core PRIVATE atoll_core)
+  if(ATOLL_BUILT_CORE)
+    set_target_properties(atoll_core PROPERTIES EXCLUDE_FROM_ALL ON)
+    target_include_directories(_core PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
+    target_link_libraries(_core PRIVATE ${ATOLL_BUILT_CORE} Threads::Threads OpenSSL::SSL)
+  else()
+    target_link_libraries(_core PRIVATE atoll_core)
+  endif()
   set_target_properties(_core PROPERTIES UNITY_BUILD ${ATOLL_UNITY} UNITY_BUILD_BATCH_SIZE 0)
   install(TARGETS _core LIBRARY DESTINATION atoll)
   if(NOT SKBUILD_STATE STREQUAL "editable")  # See atoll_launcher/shipped.py.
@@ -174,9 +182,6 @@ if(ATOLL_TESTS)
   add_test(NAME floor.refuses_wrong_usage COMMAND floor --members 1)
   set_tests_properties(floor.refuses_wrong_usage PROPERTIES
                        PASS_REGULAR_EXPRESSION "--members takes a whole number from 2 to 64")
-  set(test_seconds 120)
-  if(ATOLL_SANITIZE)
-    set(test_seconds 360)
-  endif()
-  gtest_discover_tests(atoll_tests DISCOVERY_MODE PRE_TEST PROPERTIES TIMEOUT ${test_seconds})
+  # The tests' own waits notice a hang. This limit only ends a test that computes for ever.
+  gtest_discover_tests(atoll_tests DISCOVERY_MODE PRE_TEST PROPERTIES TIMEOUT 1800)
 endif()

@@ -19,6 +19,7 @@ WERROR ?= ON
 TEST_JOBS ?= 4
 PYTEST_ARGS ?=
 CTEST_ARGS ?=
+comma := ,
 
 export CMAKE_BUILD_PARALLEL_LEVEL := $(JOBS)
 PIP := $(BIN)/python -m pip --disable-pip-version-check -qq
@@ -38,15 +39,18 @@ core_stamp := $(STAMPS)/package-$(shell { printf '%s\n' $(packages); } | sha256s
 # The demo needs only the core, `make test` also the tools, and the rest also other libraries.
 package_stamp := $(core_stamp) $(deps_stamp)
 
-.PHONY: wheel docs bench-callbacks bench-outer bench-peers bench-backend bench-join bench-elastic-step bench-ddp bench-scale bench-elastic bench-tokens bench-long-job test-elastic test-reach test-page test-streams test-trainers wan bench bench-recovery kills kill-processes kill-streams long-run soak help install demo test test-native test-python test-rest test-sanitize lint proto clean gtest openssl etcd prometheus sshd
+.PHONY: help help-all install wheel clean demo docs site proto lint gtest openssl programs \
+    bench bench-peers bench-elastic accelerator-report wan month soak study fuzz \
+    test test-quick test-native test-python test-tools test-integration test-full test-gpu \
+    test-sanitize test-asan test-tsan test-arm test-slurm test-systemd test-image \
+    compile-tools compile-native compile-asan compile-tsan
 
 FIRST := demo test test-quick lint test-native test-integration install docs site proto
 targets = grep -hE '^$(1):.*\#\# ' $(MAKEFILE_LIST) | sed -E 's/:.*\#\# /\t/' | expand -t 20
 
-.PHONY: help-all
 help:
 	@$(foreach name,$(FIRST),$(call targets,$(name));)
-	@echo; echo "make help-all also lists the benchmarks and the longer tests."
+	@echo; echo "make help-all also lists the longer tests, the benchmarks and the studies."
 
 help-all:
 	@$(call targets,[a-z-]+)
@@ -86,16 +90,17 @@ $(base_stamp): | $(build_stamp)
 	@$(PIP) install -r $(STAMPS)/requirements.txt
 	@rm -f $(STAMPS)/base-* && touch $@
 
+# Tests import few of these files, and compile them then.
 $(dev_stamp): $(base_stamp)
 	@echo "==> installing the tools of the tests"
 	@$(BIN)/python -c "$$LIST_REQUIREMENTS" dev > $(STAMPS)/requirements.txt
-	@$(PIP) install -r $(STAMPS)/requirements.txt
+	@$(PIP) install --no-compile -r $(STAMPS)/requirements.txt
 	@rm -f $(STAMPS)/dev-* && touch $@
 
 $(deps_stamp): $(dev_stamp)
 	@echo "==> installing the libraries that atoll is tested with"
 	@$(BIN)/python -c "$$LIST_REQUIREMENTS" test > $(STAMPS)/requirements.txt
-	@$(PIP) install -r $(STAMPS)/requirements.txt
+	@$(PIP) install --no-compile -r $(STAMPS)/requirements.txt
 	@rm -f $(STAMPS)/dependencies-* && touch $@
 
 define LIST_REQUIREMENTS
@@ -111,7 +116,8 @@ export LIST_REQUIREMENTS
 
 $(core_stamp): $(base_stamp) | openssl
 	@echo "==> building and installing atoll (editable)"
-	@$(PIP) install --no-deps --no-build-isolation --editable .
+	@$(PIP) install --no-deps --no-build-isolation --editable . \
+	    --config-settings 'cmake.define.ATOLL_BUILT_CORE=$(BUILT_CORE)'
 	@rm -f $(STAMPS)/package-* && touch $@
 
 # auditwheel puts OpenSSL into the wheel, and names the oldest glibc that it runs on.
@@ -137,10 +143,12 @@ apt_install = { [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "==
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
     apt-get install -y -qq --no-install-recommends $(1) >/dev/null; }
 has_header = $(CXX) -include $(1) -E -x c++ /dev/null >/dev/null 2>&1
-# $(call want,program,packages,topic) only warns, because tests that lack the program are skipped.
-# With REQUIRE_TOOLS=1 it fails.
-want = PATH="$$PATH:/usr/sbin" command -v $(1) >/dev/null || $(call apt_install,$(2)) || \
-    { echo "warning: tests of $(3) need $(1); on Debian: apt-get install $(2)" >&2; [ -z "$(REQUIRE_TOOLS)" ]; }
+# $(call want,program:package ...) installs those that are missing. If it cannot, it only warns,
+# because their tests are then skipped. With REQUIRE_TOOLS=1 it fails.
+want = missing=$$(for one in $(1); do PATH="$$PATH:/usr/sbin" command -v $${one%:*} >/dev/null || \
+        echo $${one\#*:} | tr , ' '; done | xargs); \
+    [ -z "$$missing" ] || $(call apt_install,$$missing) || \
+    { echo "warning: tests lack programs; on Debian: apt-get install $$missing" >&2; [ -z "$(REQUIRE_TOOLS)" ]; }
 
 openssl:
 	@$(call has_header,openssl/ssl.h) || \
@@ -157,23 +165,9 @@ gtest:
 	    dpkg -x libgtest-dev*.deb . && rm -r lists; } || \
 	    { echo "error: the C++ tests need GoogleTest; install your system's package of it" >&2; exit 1; }
 
-etcd:
-	@$(call want,etcd,etcd-server etcd-client,high availability)
-
-prometheus:
-	@$(call want,prometheus,prometheus,dashboards and alerts)
-
-sshd:
-	@$(call want,sshd,openssh-server,atoll up)
-
-.PHONY: chromium test-tools
-chromium:
-	@$(call want,chromium,chromium fonts-dejavu-core,the page)
-
-test-tools: $(package_stamp) build-wan/wan_emulator etcd prometheus sshd chromium
-	@$(call want,ip,iproute2,several machines)
-	@$(call want,nft,nftables,firewalls and NAT)
-	@$(call want,tinyproxy,tinyproxy-bin,HTTP proxies)
+programs:
+	@$(call want,etcd:etcd-server etcdctl:etcd-client prometheus:prometheus sshd:openssh-server ip:iproute2 \
+	    nft:nftables tinyproxy:tinyproxy-bin squid:squid chromium:chromium$(comma)fonts-dejavu-core)
 
 # ---- use -----------------------------------------------------------------------------------------
 
@@ -186,43 +180,6 @@ bench: install build-bench/floor  ## all-reduce beside gloo's and the kernel's (
 build-bench/floor: $(wildcard bench/native/*) $(core_sources) CMakeLists.txt | $(build_stamp)
 	@echo "==> building the native benchmarks"
 	@$(call build_in,build-bench,-DATOLL_BENCH=ON)
-
-bench-recovery: install  ## how long others wait when one dies or joins (RECOVERY_ARGS="--members 3 --sizes 1MiB")
-	@$(BIN)/python bench/python/membership/recovery.py $(RECOVERY_ARGS)
-
-bench-backend: install  ## the backend of torch.distributed beside gloo (BACKEND_ARGS="--members 2 --sizes 1MiB")
-	@$(BIN)/python bench/python/collectives/backend.py $(BACKEND_ARGS)
-
-bench-long-job: install  ## what a long job leaves on disk, and what its audit takes (LONG_ARGS="--rounds 20000")
-	@$(BIN)/python bench/python/storage/long_job.py $(LONG_ARGS)
-
-bench-tokens: install  ## how fast islands read token files, and what it costs (TOKENS_ARGS="--files 1 100")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/storage/token_stream.py $(TOKENS_ARGS)
-
-bench-slow-join: install  ## a join over a link on which the state takes rounds; needs root (JOIN_ARGS="auto auto:restart")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/jobs/slow_join.py $(JOIN_ARGS)
-
-.PHONY: bench-waiting bench-large-job
-bench-large-job: install  ## a Llama through a kill, a join, a stop, a resume and an export (LARGE_ARGS="--sizes 8m")
-	@$(BIN)/python bench/python/jobs/large_job.py $(LARGE_ARGS)
-
-bench-waiting: install  ## how long Auto waits on links of limited bandwidth, beside its forecast (WAITING_ARGS="10:1200:0.2 --fragments 1")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/rounds/waiting.py $(WAITING_ARGS)
-
-bench-uplinks: install  ## how much faster several slow state holders are than one; needs root (UPLINKS_ARGS="--mib 48")
-	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/transport/state/uplinks.py $(UPLINKS_ARGS)
-
-bench-callbacks: install  ## what atoll adds to a trainer's step (CALLBACKS_ARGS="--runs 10")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/rounds/callbacks.py $(CALLBACKS_ARGS)
-
-bench-join: install  ## how long a replica takes to join, and what it costs the others (JOIN_ARGS="--holders 2")
-	@$(BIN)/python bench/python/replicas/replica_join.py $(JOIN_ARGS)
-
-bench-elastic-step: install  ## a step of an elastic island beside torch's own loop (DEVICE=cuda STEP_ARGS=--profile)
-	@$(BIN)/python bench/python/elastic/elastic_step.py --device $(or $(DEVICE),cpu) $(STEP_ARGS)
-
-bench-ddp: install  ## what a step of fault-tolerant data parallelism costs beside a plain one (DDP_ARGS="--replicas 3")
-	@$(BIN)/python bench/python/replicas/ddp_step.py $(DDP_ARGS)
 
 PEERS := .venv-peers
 peers_stamp := $(PEERS)/.torchft-0.2.0-hivemind-1.1.12-opentelemetry-1.39.1
@@ -240,23 +197,11 @@ $(peers_stamp): | $(package_stamp)
 bench-peers: install $(peers_stamp)  ## recovery beside TorchFT's, averaging beside hivemind's (PEERS_ARGS="--cases kill --events 10")
 	@$(BIN)/python bench/python/peers/compare.py $(PEERS_ARGS)
 
-.PHONY: bench-goodput bench-accelerator
-bench-goodput: install  ## a job with a quorum under chaos, beside its prediction (GOODPUT_ARGS="--minutes 3")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/jobs/goodput.py $(GOODPUT_ARGS)
-
-bench-accelerator: install  ## kernels, stalls and memory of two islands on one accelerator (ACCELERATOR_ARGS="--quick")
-	@$(BIN)/python bench/python/accelerator/accelerator_passes.py
-	@$(BIN)/python bench/python/accelerator/accelerator_round.py
-	@$(BIN)/python bench/python/accelerator/pretrain_accelerator.py $(ACCELERATOR_ARGS)
-
-.PHONY: accelerator-report
 accelerator-report: $(core_stamp)  ## rehearsal, examples and goals on your GPU, in 15 minutes (REPORT_ARGS="--small")
 	@$(BIN)/python bench/python/accelerator/accelerator_report.py $(REPORT_ARGS)
 
-bench-outer: install  ## what a round of each method costs an island (OUTER_ARGS="--parameters 10 --cases diloco")
-	@OMP_NUM_THREADS=1 $(BIN)/python bench/python/rounds/outer_round.py $(OUTER_ARGS)
-
-bench-elastic: bench-elastic-step  ## an elastic island's speed, and what a killed worker costs (DEVICE=cuda ELASTIC_ARGS="--kills 50")
+bench-elastic: install  ## an elastic island's speed, and what a killed worker costs (DEVICE=cuda ELASTIC_ARGS="--kills 50")
+	@$(BIN)/python bench/python/elastic/elastic_step.py --device $(or $(DEVICE),cpu) $(STEP_ARGS)
 	@$(BIN)/python bench/python/elastic/elastic_recovery.py --device $(or $(DEVICE),cpu) $(ELASTIC_ARGS)
 	@$(BIN)/python bench/python/elastic/elastic_overhead.py --device $(or $(DEVICE),cpu) $(OVERHEAD_ARGS)
 	@$(if $(filter cuda%,$(DEVICE)),,$(BIN)/python bench/python/elastic/elastic_baselines.py $(BASELINE_ARGS))
@@ -264,47 +209,17 @@ bench-elastic: bench-elastic-step  ## an elastic island's speed, and what a kill
 wan: install build-wan/wan_emulator  ## all-reduce over emulated wide-area networks; needs root (WAN_ARGS="clean --mtu 9000")
 	@OMP_NUM_THREADS=1 $(BIN)/python tests/wan/wan_measure.py $(WAN_ARGS)
 
-.PHONY: month
 month: install build-wan/wan_emulator  ## pretraining on four sites through a month's outages, in 20 minutes; needs root (MONTH_ARGS="--seed 2 --minutes 20")
-	@$(call want,ip,iproute2,several machines)
-	@$(call want,nft,nftables,firewalls and NAT)
+	@$(call want,ip:iproute2 nft:nftables)
 	@$(BIN)/python tests/wan/month.py $(MONTH_ARGS)
 
 build-wan/wan_emulator: $(wildcard tests/wan/emulator/*) CMakeLists.txt | $(build_stamp)
 	@echo "==> building the emulator of wide-area networks"
 	@$(call build_in,build-wan,-DATOLL_WAN=ON,wan_emulator) && touch $@
 
-bench-scale: install  ## what membership costs with 10 to 10,000 peers (SCALE_ARGS="--peers 100 1000")
-	@$(BIN)/python bench/python/membership/scale.py $(SCALE_ARGS)
-
-kills: install  ## kill islands of a real job, again and again (KILLS_ARGS="--islands 5 --kills 20")
-	@PYTHONPATH=tests/python OMP_NUM_THREADS=1 $(BIN)/python tests/python/end_to_end/processes/kill_rounds.py $(KILLS_ARGS)
-
-kill-processes: install  ## kill single processes of islands near their exchanges (KILLS_ARGS="--how fsdp --kills 100")
-	@PYTHONPATH=tests/python OMP_NUM_THREADS=1 $(BIN)/python tests/python/end_to_end/processes/kill_processes.py $(KILLS_ARGS)
-
-long-run: install  ## a long run in some minutes: data and checkpoints in an object store, everything killed twice (LONG_ARGS="--mb 300")
-	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/data/streams/long_run.py $(LONG_ARGS)
-
-kill-streams: install  ## kill islands that read token files from an object store (KILLS_ARGS="--mb 300 --kills 5")
-	@OMP_NUM_THREADS=1 $(BIN)/python tests/python/data/streams/stream_job.py $(KILLS_ARGS)
-
 soak: install  ## islands come and are killed for ten minutes (SOAK_ARGS="--minutes 1 --seed 7")
 	@PYTHONPATH=tests/python OMP_NUM_THREADS=1 $(BIN)/python tests/python/end_to_end/processes/soak.py $(SOAK_ARGS)
 
-REPRODUCE := reproduce-diloco reproduce-streaming reproduce-noloco reproduce-sparseloco \
-    reproduce-eager reproduce-churn reproduce-lgreco
-.PHONY: reproduce $(REPRODUCE)
-
-arms_churn := auto auto-churn
-
-$(REPRODUCE): reproduce-%: install
-	@$(BIN)/python bench/python/reproduce/study.py $(REPRODUCE_ARGS) --arms data-parallel $(or $(arms_$*),$*)
-
-reproduce: install  ## train for docs/evidence/results.md (reproduce-noloco: a part; REPRODUCE_ARGS="medium --jobs 2")
-	@$(BIN)/python bench/python/reproduce/study.py $(REPRODUCE_ARGS)
-
-.PHONY: study
 study: install  ## compare methods in real jobs (STUDY_ARGS="medium", "large", "full", "lora" or "smoke")
 	@$(BIN)/python bench/python/reproduce/study.py $(STUDY_ARGS)
 
@@ -330,17 +245,21 @@ print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependenc
 endef
 export LIST_SITE_TOOLS
 
-.PHONY: site
 site: $(site_stamp)  ## build the manual as a website in build-site/; fails on a broken link
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory build-site"
 
 # ---- tests ---------------------------------------------------------------------------------------
 
-# Installing and the lint leave a core idle, which compiles the native tests.
-test: compile-tools  ## lint, the C++ tests, and the Python tests that need nothing outside the checkout
-	@nice $(MAKE) -s compile-native & $(MAKE) -s lint $(core_stamp); code=$$?; wait $$! && exit $$code
-	@$(MAKE) -s test-native test-python
+# docs/internals/testing.md describes the tiers: logic, journeys and breadth.
+
+# Installing and the lint leave a core idle, which compiles the native tests. The package then
+# takes their core, and does not compile it again.
+test: compile-tools  ## lint, the C++ tests, and the Python tests of logic
+	@$(MAKE) -s compile-native & $(MAKE) -s lint; code=$$?; wait $$! && exit $$code
+	@$(MAKE) -s test-native & $(MAKE) -s $(core_stamp) BUILT_CORE=$(abspath build-native/libatoll_core.a); \
+	    code=$$?; wait $$! && exit $$code
+	@$(MAKE) -s test-python
 
 lint: $(dev_stamp)  ## ruff and mypy
 	@echo "==> ruff check"
@@ -356,7 +275,6 @@ build_in = $(CMAKE) -S . -B $(1) -G Ninja -DCMAKE_MAKE_PROGRAM=$(abspath $(BIN))
     $(CMAKE) --build $(1) $(addprefix --target ,$(3)) > $(1).log 2>&1 || { cat $(1).log; exit 1; }; rm -f $(1).log
 build_tests = $(call build_in,$(1),-DATOLL_TESTS=ON $(2))
 
-.PHONY: compile-tools compile-native compile-asan compile-tsan
 compile-tools: $(build_stamp) gtest openssl
 
 compile-native: compile-tools
@@ -375,30 +293,56 @@ test-native: compile-native  ## the C++ tests
 	@echo "==> native tests"
 	@cd build-native && OMP_NUM_THREADS=1 $(CTEST) $(CTEST_ARGS)
 
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 BY_FILE := --dist loadfile --no-loadscope-reorder --slowest=40 --durations 30
-SIDE_BY_SIDE := -n $(TEST_JOBS) $(BY_FILE)
+SIDE_BY_SIDE := -n $(TEST_JOBS) $(BY_FILE) $(addprefix --share=,$(SHARE))
+# What has passed is noted in this folder.
+PASSED := build-passed
 
 # These compute more than they wait, so a core gets one.
-test-python: $(core_stamp) $(dev_stamp)  ## the Python tests of make test
+test-python: $(core_stamp) $(dev_stamp)
 	@echo "==> Python tests"
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not full' --stage=essential -rfE \
+	@rm -f $(PASSED)/logic
+	@$(PYTEST) --tier=logic --record=$(PASSED)/logic -rfE \
 	    -n $$(( $(TEST_JOBS) < $(JOBS) ? $(TEST_JOBS) : $(JOBS) )) $(BY_FILE) $(PYTEST_ARGS)
 
-.PHONY: test-integration
-test-integration: test-tools  ## what make test leaves out: real jobs, other libraries, servers; as root it installs them
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not full' --stage=integration $(SIDE_BY_SIDE) $(PYTEST_ARGS)
+# A test installs the tool or release that it needs. These are installed early, beside the others.
+test-tools:
+	@$(MAKE) -s $(dev_stamp) $(core_stamp)
+	@$(MAKE) -s -j2 install programs build-wan/wan_emulator .venv-yaml/llamafactory
+
+test-integration: test-tools  ## the journeys, and logic that make test has not seen pass; SHARE=3 adds a tenth of test-full
+	@$(PYTEST) --tier=logic --tier=journeys $(if $(SHARE),--tier=breadth) --without=$(PASSED)/logic \
+	    $(SIDE_BY_SIDE) $(PYTEST_ARGS)
+	@$(if $(platform_$(SHARE)),$(MAKE) -s test-$(platform_$(SHARE)))
+
+# Three shares also build the native tests in another way.
+platform_0 := asan
+platform_3 := tsan
+platform_6 := arm
+PLATFORMS := $(platform_0) $(platform_3) $(platform_6)
+
+# A part of it, chosen by PYTEST_ARGS, leaves the record for the rest.
+test-full: test-tools  ## all breadth, in hours; after a stop or a failure it goes on where it was (PYTEST_ARGS)
+	@$(PYTEST) --tier=breadth --record=$(PASSED)/full/tests --without=$(PASSED)/full/tests \
+	    $(SIDE_BY_SIDE) $(PYTEST_ARGS)
+	@$(if $(PYTEST_ARGS)$(SHARE),,$(MAKE) -s $(addprefix $(PASSED)/full/,$(PLATFORMS)) && rm -r $(PASSED)/full)
+
+$(addprefix $(PASSED)/full/,$(PLATFORMS)): $(PASSED)/full/%:
+	@$(MAKE) -s test-$* && touch $@
 
 # Each of these tools needs its own releases of transformers. Together they take 7 GB.
-YAML_TOOLS := llamafactory@0.9.5 ms-swift@4.6.0 axolotl@0.19.0
-yaml_stamps := $(addprefix .venv-yaml/.,$(YAML_TOOLS))
+YAML_TOOLS := llamafactory==0.9.5 ms-swift==4.6.0 axolotl==0.19.0
+tool_of = $(firstword $(subst ==, ,$(1)))
+$(foreach one,$(YAML_TOOLS),$(eval .venv-yaml/$(call tool_of,$(one)): .venv-yaml/.$(subst ==,@,$(one)) ; @:))
 yaml_env = .venv-yaml/$(firstword $(subst @, ,$*))
 
 # The binaries of PyPI's torchvision and torchaudio do not load beside a CPU build of torch.
-$(yaml_stamps): .venv-yaml/.%: | $(package_stamp)
+$(addprefix .venv-yaml/.,$(subst ==,@,$(YAML_TOOLS))): .venv-yaml/.%: | $(BIN)/python
 	@echo "==> installing $* into $(yaml_env)"
 	@$(BIN)/python -m venv --clear $(yaml_env)
 	@$(BIN)/python -c "$$LIST_DEPENDENCIES" | tail -n +2 > $(yaml_env)/requirements.txt
-	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq install \
+	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq install --no-compile \
 	    '$(TORCH)' $(subst @,==,$*) -r $(yaml_env)/requirements.txt
 	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq uninstall -y torchvision
 	@rm -f $(yaml_env)/lib/*/site-packages/torchaudio/lib/*.so && touch $@
@@ -419,137 +363,56 @@ libraries_datasets-4.0 := datasets==4.0.0
 libraries_datasets-4.5 := datasets==4.5.0
 libraries_datasets-4.8 := datasets==4.8.4
 libraries_deepspeed-0.16 := --no-build-isolation deepspeed==0.16.9
-library_folders := $(addprefix .venv-yaml/site-packages/,transformers-4.51 transformers-4.57 transformers-5.2 \
-    datasets-2.19 datasets-3.6 datasets-4.0 datasets-4.5 datasets-4.8 deepspeed-0.16 more)
 
-$(library_folders): .venv-yaml/site-packages/%: | $(package_stamp)
+.venv-yaml/site-packages/%: | $(BIN)/python
 	@echo "==> installing $@"
-	@$(BIN)/python -m pip --disable-pip-version-check -qq install --no-deps --no-compile --target $@ $(libraries_$*)
+	@rm -rf $@.new && $(PIP) install --no-deps --no-compile --target $@.new $(libraries_$*) && mv $@.new $@
 
 # The last release, from this repository's history. It is built only if its core differs from today's.
-LAST_RELEASE := 84df519e
+LAST_RELEASE := dcdf09ac
 earlier := .venv-yaml/atoll-$(LAST_RELEASE)
-$(earlier)/bin/atoll: | $(package_stamp)
+.venv-yaml/atoll-last: $(earlier)/bin/atoll
+	@ln -sfn $(notdir $(earlier)) $@
+
+$(earlier)/bin/atoll: | $(BIN)/python
 	@echo "==> installing the last release into $(earlier)"
 	@$(BIN)/python -m venv --clear --without-pip $(earlier) && mkdir $(earlier)/source
 	@git archive $(LAST_RELEASE) | tar -x -C $(earlier)/source
 	@set -e; ours=$$(echo $(abspath $(VENV))/lib/*/site-packages); theirs=$$(echo $(earlier)/lib/*/site-packages); \
-	if git diff --quiet $(LAST_RELEASE) -- csrc CMakeLists.txt; then \
+	if git diff --quiet $(LAST_RELEASE) -- csrc; then \
 	    cp -r $(earlier)/source/{runtime/atoll,launcher/atoll_launcher} $$theirs; cp $$ours/atoll/_core*.so $$theirs/atoll; \
 	else $(PIP) install --no-deps --no-build-isolation --target $$theirs $(earlier)/source; fi; \
 	echo $$ours > $$theirs/libraries.pth
 	@printf '#!/bin/sh\nexec "$$(dirname "$$0")/python" -m atoll_launcher "$$@"\n' > $@ && chmod +x $@
 
-# Each commit has the next turn. `make test-turn TURN=7` runs another.
-TURN ?= $(shell git rev-list --count HEAD 2>/dev/null || echo 0)
-in_turn = $(word $(shell echo $$(( $(TURN) % $(words $(1)) + 1 ))),$(1))
-# A case of `make test-yaml` joins its list when it has passed on a loaded machine.
-TURN_LAUNCHES := zero3
-TURN_TOOLS := llamafactory
-TURN_RELEASES := datasets-4.0 transformers-4.51 datasets-2.19 datasets-3.6 datasets-4.5 datasets-4.8 deepspeed-0.16
-tool_in_turn := $(filter $(call in_turn,$(TURN_TOOLS))@%,$(YAML_TOOLS))
-releases_in_turn := $(call in_turn,$(TURN_RELEASES))
-has_last_release := $(shell git cat-file -e $(LAST_RELEASE) 2>/dev/null && echo yes)
-TURN_TESTS := tests/python/trainers/tools tests/python/libraries/test_old_releases.py \
-    tests/python/storage/checkpoint/test_upgrade_in_mid_run.py
-turn_cases := [$(call in_turn,$(TURN_LAUNCHES))] or [$(firstword $(subst @, ,$(tool_in_turn)))] or \
-    [$(releases_in_turn)]$(if $(has_last_release), or test_upgrade_in_mid_run)
-turn_needs := .venv-yaml/.$(tool_in_turn) .venv-yaml/site-packages/$(releases_in_turn) \
-    $(if $(has_last_release),$(earlier)/bin/atoll)
-
-.PHONY: test-turn
-test-turn: $(package_stamp) $(turn_needs)  ## one launch file, one tool, one set of old releases, and an upgrade (TURN, PYTEST_ARGS)
-	@echo "==> turn $(TURN): $(turn_cases)"
-	@EARLIER_ATOLL=$(abspath $(earlier))/bin/atoll OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(TURN_TESTS) \
-	    -k '$(turn_cases)' --durations 5 $(PYTEST_ARGS)
-
-.PHONY: test-yaml
-test-yaml: test-tools $(yaml_stamps) $(library_folders)  ## tools, launch files and other libraries' releases on two sites; installs each (PYTEST_ARGS)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(wordlist 1,2,$(TURN_TESTS)) $(PYTEST_ARGS)
-
-.PHONY: test-full
-test-full: test-tools $(if $(PYTEST_ARGS),,$(yaml_stamps) $(library_folders))  ## the costly tests and cases that both leave out (PYTEST_ARGS)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m full $(SIDE_BY_SIDE) $(PYTEST_ARGS)
-	@$(if $(PYTEST_ARGS),,$(MAKE) -s test-arm)
-
-.PHONY: test-arm
-test-arm:  ## the native tests of codecs, kernels and wire, built for ARM and run under qemu
-	@tests/native/on_arm.sh
-
-# It fails if no test is left, or if there was no earlier run.
-test-rest: $(core_stamp) $(dev_stamp)  ## Python tests that the last run has not seen pass, one after another
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not full' --rest $(PYTEST_ARGS)
-
-.PHONY: test-quick test-fresh
 test-quick: $(core_stamp) $(dev_stamp)  ## a minute of the tests that most changes can break
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -x --stage=essential @tests/python/quick_suite.txt $(PYTEST_ARGS)
+	@$(PYTEST) -q -x --tier=logic @tests/python/quick_suite.txt $(PYTEST_ARGS)
 
-test-fresh: test-tools  ## the tests with real processes, each process a new interpreter with its own hash seed (PYTEST_ARGS)
-	@env -u PYTHONHASHSEED FRESH_INTERPRETERS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m processes $(PYTEST_ARGS)
-
-.PHONY: test-gpu
 test-gpu: $(package_stamp)  ## the device tests and every example as documented; needs an accelerator (PYTEST_ARGS)
 	@$(BIN)/python -c 'import sys, torch; torch.cuda.is_available() or sys.exit(f"error: torch {torch.__version__} sees no accelerator; install a CUDA build of it in $(VENV)")'
-	@GPU_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest @tests/python/end_to_end/devices/gpu_suite.txt $(PYTEST_ARGS)
+	@GPU_TESTS=1 $(PYTEST) @tests/python/end_to_end/devices/gpu_suite.txt $(PYTEST_ARGS)
 
-test-elastic: $(package_stamp)  ## elastic islands: several deaths of real processes, 300 seeds (PYTEST_ARGS)
-	@ELASTIC_TESTS=full ELASTIC_SEEDS=$(or $(ELASTIC_SEEDS),300) OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/elastic tests/python/compat/legacy $(PYTEST_ARGS)
+test-slurm: $(package_stamp)  ## a study: ops/slurm.sbatch under a real Slurm of two nodes on this machine; needs root
+	@$(call want,slurmctld:slurm-wlm)
+	@SLURM_TESTS=1 $(PYTEST) tests/python/launcher/remote/test_slurm.py $(PYTEST_ARGS)
 
-.PHONY: simulate test-unequal
-test-unequal: $(package_stamp)  ## islands of 8 and of 4 processes in one job (PYTEST_ARGS)
-	@UNEQUAL=8,4 OMP_NUM_THREADS=1 $(BIN)/python -m pytest --timeout 900 tests/python/training/island/test_unequal_islands.py $(PYTEST_ARGS)
-
-simulate: $(package_stamp)  ## membership: 10,000 seeded jobs with faults
-	@$(BIN)/python -m atoll.control.simulator --seeds 10000
-
-test-reach: $(package_stamp)  ## islands behind NAT, mapped ports and proxies, and paths that are cut; needs root (PYTEST_ARGS)
-	@$(call want,tinyproxy,tinyproxy-bin,HTTP proxies)
-	@$(call want,squid,squid,HTTP proxies)
-	@REACH_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/control/rpc/test_reach*.py $(PYTEST_ARGS)
-
-.PHONY: test-rehearsal test-slurm
-test-rehearsal: $(package_stamp)  ## atoll rehearse on a broken script for each check
-	@REHEARSAL_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/launcher/rehearsal $(PYTEST_ARGS)
-
-test-slurm: $(package_stamp)  ## ops/slurm.sbatch under a real Slurm of two nodes on this machine; needs root
-	@$(call want,slurmctld,slurm-wlm,the Slurm template)
-	@SLURM_TESTS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/launcher/remote/test_slurm.py $(PYTEST_ARGS)
-
-.PHONY: test-systemd test-image
 build-debian:
-	@$(call want,debootstrap,debootstrap,containers)
+	@$(call want,debootstrap:debootstrap)
 	@echo "==> installing Debian 12 into build-debian/"
 	@rm -rf build-debian-new && debootstrap --variant=minbase \
 	    --include=systemd-sysv,dbus,libpam-systemd,openssh-server,python3,ca-certificates \
 	    bookworm build-debian-new > build-debian.log && mv build-debian-new $@
 
-test-systemd: $(package_stamp) build-debian  ## the units and atoll up --service through a container's reboots; needs root and Python 3.11
-	@$(call want,systemd-nspawn,systemd-container,the units)
+test-systemd: $(package_stamp) build-debian  ## a study: the units and atoll up --service through a container's reboots; needs root and Python 3.11
+	@$(call want,systemd-nspawn:systemd-container)
 	@DEBIAN_ROOT=$(abspath build-debian) $(BIN)/python -m pytest tests/python/launcher/remote/test_systemd.py $(PYTEST_ARGS)
 
-test-image: build-debian  ## builds ops/Dockerfile with buildah, and runs the demo in it; needs root
-	@$(call want,buildah,buildah,the image)
+test-image: build-debian  ## a study: builds ops/Dockerfile with buildah, and runs the demo in it; needs root
+	@$(call want,buildah:buildah)
 	@tests/python/launcher/remote/image.sh build-debian '$(TORCH)' build-image
 
-.PHONY: test-faults
-test-faults: $(package_stamp)  ## twelve faults in real jobs, and what atoll status shows of each
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/launcher/watch/test_twelve_faults.py $(PYTEST_ARGS)
-
-test-page: $(package_stamp) chromium  ## the coordinator's page in a real Chromium; pictures in build-page/
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/control/monitoring/test_page.py -s $(PYTEST_ARGS)
-
-test-streams: $(package_stamp)  ## token files, also Parquet and in an object store (PYTEST_ARGS)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/data/streams $(PYTEST_ARGS)
-
-test-trainers: $(package_stamp)  ## only the tests of other libraries' trainers (PYTEST_ARGS)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/python/trainers $(PYTEST_ARGS)
-
-.PHONY: test-finetune
-test-finetune: $(package_stamp)  ## docs/train/fine-tuning.md on two sites, beside plain training; downloads a model of 135 M parameters
-	@$(BIN)/python tests/python/end_to_end/examples/finetune_sites.py
-
 # $(call sanitized,folder,before ctest,tests to leave out): what a sanitizer reports fails the run,
-# whatever its test does, also when CTEST_ARGS give a test another try.
+# whatever its test does.
 sanitized = cd $(1) && rm -rf reports && mkdir reports && reports=$$PWD/reports/of && failed=0; \
     export ATOLL_SEEDS=1000 ASAN_OPTIONS=log_path=$$reports UBSAN_OPTIONS=print_stacktrace=1:log_path=$$reports \
         TSAN_OPTIONS=second_deadlock_stack=1:log_path=$$reports; \
@@ -565,23 +428,29 @@ slow_under_tsan := Cuts.DoNotChangeAllReduceResults/.(2|.,.3)
 # Simulations run fewer seeds here, because each takes several times as long.
 # ThreadSanitizer of GCC 12 dies where the kernel randomises addresses widely, so its tests run
 # without that where the machine allows it.
-test-sanitize: compile-asan compile-tsan  ## C++ tests under ASan with UBSan, then under TSan
+test-sanitize: test-asan test-tsan  ## C++ tests under ASan with UBSan, then under TSan
+
+test-asan: compile-asan
 	@echo "==> native tests under ASan and UBSan"
 	@$(call sanitized,build-asan,,$(slow_under_asan))
+
+test-tsan: compile-tsan
 	@echo "==> native tests under TSan"
 	@fixed=; setarch -R true 2>/dev/null && fixed='setarch -R'; \
 	    export ATOLL_TEST_THREADS=3; $(call sanitized,build-tsan,$$fixed,$(slow_under_tsan))
 
+test-arm:  ## the native tests of codecs, kernels and wire, built for ARM and run under qemu
+	@$(call want,aarch64-linux-gnu-g++:g++-aarch64-linux-gnu$(comma)googletest qemu-aarch64:qemu-user)
+	@tests/native/on_arm.sh
+
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= frames handshake description packed topology
-.PHONY: fuzz
 fuzz: install  ## fuzz all parsers, the native ones under ASan and UBSan; needs clang (FUZZ_SECONDS=3600 FUZZ_TARGETS=frames)
 	@$(call build_in,build-fuzz,-DCMAKE_CXX_COMPILER=clang++ -DATOLL_FUZZ=ON -DATOLL_SANITIZE=address$(comma)undefined $(sanitize_flags))
 	@set -e; cd build-fuzz; for target in $(FUZZ_TARGETS); do mkdir -p corpus/$$target; \
 	    FUZZ_TARGET=$$target ./atoll_fuzz -max_total_time=$(FUZZ_SECONDS) -max_len=16384 corpus/$$target; done
 	@FUZZ_ROUNDS=200000 $(BIN)/python -m pytest tests/python/test_fuzz.py
 
-comma := ,
 # -O1 and minimal debug information halve the build time.
 sanitize_flags := -DCMAKE_BUILD_TYPE=RelWithDebInfo -DCMAKE_CXX_FLAGS_RELWITHDEBINFO="-O1 -g1 -DNDEBUG"
 

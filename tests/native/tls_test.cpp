@@ -399,26 +399,39 @@ TEST_F(Tls, APlainListenerReportsATlsDialer) {
   EXPECT_GE(listener.engine->stats().rejected.tls, 1u);
 }
 
+constexpr unsigned char kStartOfHello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};
+
+TEST_F(Tls, OthersAreServedWhileHandshakesStall) {
+  EngineOptions options = valid_options(1);
+  options.handshake_timeout = 3600 * kSecond;
+  Island listener(options);
+  RawPeer mute(listener.engine->port());
+  RawPeer slow(listener.engine->port());
+  slow.send(std::as_bytes(std::span(kStartOfHello)));
+  options = valid_options(2);
+  options.dial_timeout = kTimeout;
+  Island friendly(options);
+  listener.engine->expect(friendly.id);
+  friendly.dial(listener);
+  listener.await_up(friendly.id);
+  EXPECT_EQ(listener.engine->stats().rejected.timeout, 0u);
+}
+
 TEST_F(Tls, AStallInTheHandshakeEndsInTimeOnBothSides) {
   EngineOptions options = valid_options(1);
   options.handshake_timeout = 300 * kMillisecond;
   Island listener(options);
   RawPeer mute(listener.engine->port());
   RawPeer slow(listener.engine->port());
-  const unsigned char hello[] = {0x16, 0x03, 0x01, 0x02, 0x00, 0x01};  // start of a ClientHello
-  slow.send(std::as_bytes(std::span(hello)));
-  // Meanwhile others are served.
-  Island friendly(valid_options(2));
-  listener.engine->expect(friendly.id);
-  friendly.dial(listener);
-  listener.await_up(friendly.id);
+  slow.send(std::as_bytes(std::span(kStartOfHello)));
   EXPECT_TRUE(mute.is_closed());
   EXPECT_TRUE(slow.is_closed());
   EXPECT_EQ(listener.engine->stats().rejected.timeout, 2u);
 
   const Fd deaf = std::move(listen_on("127.0.0.1", 0).value());
-  friendly.engine->dial(id_of(9), "127.0.0.1", local_port(deaf.get()));
-  EXPECT_EQ(friendly.await_down(id_of(9)).reason, LinkEnd::unreachable);
+  Island dialer(valid_options(2));
+  dialer.engine->dial(id_of(9), "127.0.0.1", local_port(deaf.get()));
+  EXPECT_EQ(dialer.await_down(id_of(9)).reason, LinkEnd::unreachable);
 }
 
 TEST_F(Tls, InvalidOptionsAreRejectedWithAReason) {

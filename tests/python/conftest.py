@@ -1,15 +1,13 @@
-"""Settings for all tests, and the options --stage, --rest, --slowest and --fill-until."""
+"""Settings for all tests, and pytest's options for tiers, records and times."""
 
 from __future__ import annotations
 
 import gc
 import itertools
 import os
-import queue
-import re
-import subprocess
 from collections import Counter
 from contextlib import ExitStack
+from pathlib import Path
 
 # The bits of a sum depend on the number of threads, and set_num_threads does not reach all threads
 # of a test. The variable must be set before torch is imported; child processes inherit it.
@@ -34,21 +32,16 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+import hung
+import passed
+import tiers
 import variants
-from filling import Filling
-from stages import Essential, Integration, deselect
 
 # Every run draws the same examples. They have no deadline, because the machine may be loaded.
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
 # Hypothesis would also draw the constants of the loaded modules, which depend on earlier tests.
 providers.is_local_module_file = lambda _: False
-
-_PASSED = "atoll/passed"
-# The assertions with which tests wait: for a time, for an event, or for a thread that was joined.
-_WAIT = re.compile(
-    r"assert (time\.monotonic\(\) <|[\w.]+\.wait\([\w.]+\)(,|$)|not [\w.]+\.is_alive\(\))"
-)
 
 
 @pytest.fixture
@@ -78,16 +71,12 @@ def _host_in_memory(request):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", action="append", choices=tiers.TIERS, help="only these tiers")
     parser.addoption(
-        "--stage",
-        choices=["essential", "integration"],
-        help="only the tests of `make test`, or only those that its last run has not seen pass",
+        "--share", type=int, choices=range(tiers.SHARES), help="of breadth, only this share"
     )
-    parser.addoption(
-        "--rest",
-        action="store_true",
-        help="only tests that have not passed since the last run without --rest began",
-    )
+    parser.addoption("--record", type=Path, metavar="FILE", help="append the tests that pass")
+    parser.addoption("--without", type=Path, metavar="FILE", help="leave out a record's tests")
     parser.addoption(
         "--slowest",
         type=int,
@@ -95,24 +84,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="N",
         help="list the N files that took longest, with their processor time",
     )
-    parser.addoption(
-        "--fill-until",
-        type=float,
-        metavar="UNIX_TIME",
-        help="first the packages that changed last; skip the tests that have not begun by then",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.pluginmanager.has_plugin("cacheprovider"):  # It can be turned off.
-        config.pluginmanager.register(Rest(config), "atoll-rest")
-    if stage := config.getoption("stage"):
-        plugin = Essential(config) if stage == "essential" else Integration()
-        config.pluginmanager.register(plugin, "atoll-stage")
-    if count := config.getoption("slowest"):
-        config.pluginmanager.register(Slowest(count), "atoll-slowest")
-    if until_s := config.getoption("fill_until"):
-        config.pluginmanager.register(Filling(until_s), "atoll-filling")
+    register, option = config.pluginmanager.register, config.getoption
+    if config.pluginmanager.hasplugin("timeout"):
+        register(hung)
+    register(tiers.Tiers(option("tier") or tiers.TIERS, option("share")))
+    if option("tier") == ["logic"]:
+        register(tiers.WithoutLibraries())
+    if option("without"):
+        register(passed.Without(option("without")))
+    if option("record") and not hasattr(config, "workerinput"):
+        register(passed.Record(option("record"), passed.commit_of(config.rootpath)))
+    if option("slowest"):
+        register(Slowest(option("slowest")))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -134,74 +120,24 @@ def pytest_pycollect_makeitem():
     return cases
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Runs the files with long tests first, so that no worker is left alone with one at the end."""
-    marks = {"slow", "processes", "simulation", "in_memory", "training", "wan"}
-    long = {item.path for item in items if marks & {mark.name for mark in item.iter_markers()}}
-    items.sort(key=lambda item: item.path not in long)
+    ranks: dict[Path, int] = {}
+    for item in items:
+        ranks[item.path] = min(_rank(item), ranks.get(item.path, 3))
+    items.sort(key=lambda item: ranks[item.path])
+
+
+def _rank(item: pytest.Item) -> int:
+    marks = {mark.name for mark in item.iter_markers()}
+    if "journey" in marks or any("share" in one.kwargs for one in item.iter_markers("full")):
+        return 0
+    return 1 if "full" in marks else 2 if marks & {"processes", "in_memory"} else 3
 
 
 def pytest_unconfigure() -> None:
     gc.unfreeze()  # Triton would report frozen objects as leaks.
-
-
-def _missed_a_deadline(failure: pytest.ExceptionInfo[BaseException]) -> bool:
-    if failure.errisinstance(AssertionError):
-        statement = str(failure.traceback[-1].statement).strip()
-        return _WAIT.match(statement) is not None
-    if failure.errisinstance(pytest.fail.Exception):
-        return str(failure.value).startswith("Timeout")  # From pytest-timeout.
-    # Some tests run without atoll, so its DeadlineExceeded is known by its name.
-    late = any(kind.__name__ == "DeadlineExceeded" for kind in failure.type.__mro__)
-    return late or failure.errisinstance((TimeoutError, subprocess.TimeoutExpired, queue.Empty))
-
-
-class Rest:
-    """Records the passed and skipped tests in pytest's cache, and tells `.ci/run` which failures
-    were missed deadlines. With xdist only the controller writes."""
-
-    def __init__(self, config: pytest.Config) -> None:
-        assert config.cache is not None
-        self._cache = config.cache
-        self._rest = bool(config.getoption("rest"))
-        self._writes = not hasattr(config, "workerinput")
-        self._finished: set[str] = set()
-        self._failed: set[str] = set()
-        self._wrong: set[str] = set()
-        self._passed_earlier = set(self._cache.get(_PASSED, []) if self._rest else [])
-        if self._rest and not self._passed_earlier:
-            raise pytest.UsageError("--rest: nothing has passed before; run the tests without it")
-
-    def pytest_collection_modifyitems(
-        self, config: pytest.Config, items: list[pytest.Item]
-    ) -> None:
-        deselect(config, items, lambda item: item.nodeid not in self._passed_earlier)
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, call: pytest.CallInfo[None]):
-        report = yield
-        if report.failed and call.excinfo is not None:
-            report.late = _missed_a_deadline(call.excinfo)  # xdist sends it along.
-        return report
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.failed:
-            self._failed.add(report.nodeid)
-            if not getattr(report, "late", False):  # A crash has none.
-                self._wrong.add(report.nodeid)
-        elif report.when == "teardown":
-            self._finished.add(report.nodeid)
-
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        for test in sorted(self._failed - self._wrong):
-            terminalreporter.write_line(f"missed a deadline: {test}")
-        for test in sorted(self._wrong):
-            terminalreporter.write_line(f"not for a deadline: {test}")
-
-    def pytest_sessionfinish(self) -> None:
-        if self._writes:
-            passed = self._passed_earlier | (self._finished - self._failed)
-            self._cache.set(_PASSED, sorted(passed))
 
 
 class Slowest:

@@ -5,8 +5,8 @@ that has imported torch and atoll forks the process, and the caller adopts it as
 exit codes, pipes and the interpreter's shutdown are real. A forked launcher forks its islands, too.
 
 Forks share their server's modules and hash seed. A test of what is imported, or of how the launcher
-starts a process, takes a new interpreter. With FRESH_INTERPRETERS=1 (`make test-fresh`) every
-process is one, unless it needs a hosts file.
+starts a process, takes a new interpreter. With FRESH_INTERPRETERS=1 every process
+is one, unless it needs a hosts file.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ import patience
 ENDLESS = 6
 _UNWATCHED_S = 60.0
 """Signals interrupt system calls, so most tests should end before the first."""
-_COMPUTES_S = 0.1
+_COMPUTES_S = 0.5
 """A test that only polls uses less of a second."""
 _monotonic = time.monotonic  # A simulated host replaces it.
 
@@ -30,7 +30,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
     def look(*_: object) -> None:
         __tracebackhide__ = True
         nonlocal deadline, computed_s
-        before_s, computed_s = computed_s, time.thread_time()  # The clock leaves its caller out.
+        before_s, computed_s = computed_s, _runnable_s()  # The clock leaves its caller out.
         if deadline is None or computed_s - before_s > _COMPUTES_S:
             deadline = patience.clock() + settings.timeout
         if patience.clock() > deadline or _monotonic() > endless_s:
@@ -45,3 +45,12 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
     signal.signal(signal.SIGALRM, look)
     signal.setitimer(signal.ITIMER_REAL, unwatched_s, 1.0)
     return True
+
+
+def _runnable_s() -> float:
+    """Returns how long this thread has computed or waited for a core."""
+    try:
+        with open("/proc/thread-self/schedstat") as file:
+            return sum(map(int, file.read().split()[:2])) / 1e9
+    except OSError:  # Not every kernel counts the waits.
+        return time.thread_time()

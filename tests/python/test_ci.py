@@ -1,235 +1,170 @@
-"""`.ci/run` fails when a stage does, repeats only missed deadlines, and fills its time.
+"""`.ci/run` fails when a test does, reaches every case in ten runs, and a stopped run goes on.
 
-It runs here in a tiny project, with the real make, ctest, pytest and conftest.py.
+It runs here in a tiny project, with the real Makefile's rules for tests, pytest and conftest.py.
 """
 
-import os
 import re
 import shutil
-import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
-from filling import package_of
+import patience
+from tiers import SHARES
 
 ROOT = Path(__file__).parents[2]
-MAKEFILE = f"""
-lint test-tools compile-tools compile-native compile-asan compile-tsan:
-\ttest ! -e broken-$@
-test-native: compile-native
-test-sanitize: compile-asan compile-tsan
-test-native test-sanitize:
-\ttest ! -e broken-$@ && ctest $(CTEST_ARGS)
-test: lint test-native test-python
-test-integration: test-tools
-test-python test-integration test-turn test-full:
-\ttest ! -e broken-$@ && "{sys.executable}" -m pytest -v --slowest 1 $(PYTEST_ARGS)
-test-rest:
-\t"{sys.executable}" -m pytest --rest $(PYTEST_ARGS)
+PYTEST = f"'{sys.executable}' -B -m pytest"
+STUBS = f"""
+PYTEST := {PYTEST} -v
+SIDE_BY_SIDE := $(addprefix --share=,$(SHARE))
+PASSED := passed
+test: lint
+\t@$(PYTEST) --tier=logic --record=$(PASSED)/logic
+lint test-tools test-asan test-tsan test-arm:
+\t@echo ran $@; test ! -e broken-$@
 """
-NATIVE = """
-add_test(Link.steady true)
-add_test(Link.fails_once sh -c "! rm broken-native-once")
-add_test(Link.dies_once sh -c "! rm broken-process-once || kill -KILL $$")
-add_test("Link.late/(1, 2)" sh -c "! rm late-native || exec sleep 60")
-set_tests_properties("Link.late/(1, 2)" PROPERTIES TIMEOUT 3)
-"""
-PYTHON = """
-import os, threading, time
+TESTS = """
+import os, signal
 import pytest
-def test_steady():
-    assert not os.path.exists("broken-assertion")
-def test_fails_once():
-    assert os.system("rm broken-assertion-once")
-def test_late_once():
-    if not os.system("rm late-error"):
-        raise TimeoutError
-def test_waits_once():
-    deadline = time.monotonic() + (60 if os.system("rm late-wait") else -1)
-    assert time.monotonic() < deadline
+def check(name):
+    assert not os.path.exists(f"broken-{name}")
+def test_logic():
+    check("logic")
 @pytest.mark.processes
-def test_real_job():
-    assert not os.path.exists("broken-integration")
+def test_process():
+    check("process")
 @pytest.mark.full
-def test_other():
+@pytest.mark.journey("page.md")
+def test_journey():
     pass
-@pytest.mark.full
-def test_long():
-    assert os.system("rm broken-filling-once")
-    event = threading.Event()
-    if os.system("rm late-filling"):
-        event.set()
-    assert event.wait(0)
-@pytest.mark.full
-@pytest.mark.in_turn
+@pytest.mark.full(share=4)
 def test_tool():
-    assert os.system("rm broken-turn-once")
-    if not os.system("rm late-turn"):
-        raise TimeoutError
+    check("tool")
 @pytest.mark.full
-@pytest.mark.unsteady
-def test_unsteady():
-    assert False
+@pytest.mark.parametrize("seed", range(30))
+def test_seed(seed):
+    if seed == 20 and os.path.exists("kill"):
+        os.remove("kill")
+        os.kill(os.getpid(), signal.SIGKILL)
 """
-ENVIRONMENT = {
-    "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
-    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-}
+ALWAYS = ["journey", "logic", "process"]
+BREADTH = sorted(["tool", *(f"seed[{seed}]" for seed in range(30))])
+PLATFORMS = ["test-arm", "test-asan", "test-tsan"]
 
 
 @pytest.fixture
 def run(tmp_path):
     """Returns a function that runs a command in the project, after making the named files."""
-    for folder in (
-        ".ci",
-        "csrc",
-        "tests/native",
-        "tests/fuzz",
-        "tests/wan/emulator",
-    ):
-        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / ".ci").mkdir()
     shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
-    for name in ("conftest.py", "filling.py", "stages.py", "variants.py"):
-        shutil.copy(ROOT / "tests/python" / name, tmp_path)
-    files = {"Makefile": MAKEFILE, "CTestTestfile.cmake": NATIVE, "test_it.py": PYTHON}
-    for name, text in (files | {"pytest.ini": "[pytest]", "CMakeLists.txt": ""}).items():
+    for name in ("conftest", "hung", "passed", "patience", "tiers", "variants"):
+        shutil.copy(ROOT / f"tests/python/{name}.py", tmp_path)
+    real = (ROOT / "Makefile").read_text()
+    rules = real[real.index("\ntest-integration:") : real.index("\n# Each of these tools")]
+    files = {"Makefile": STUBS + rules, "test_it.py": TESTS, "pytest.ini": "[pytest]"}
+    for name, text in files.items():
         (tmp_path / name).write_text(text)
+    env = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
     def run(command, *names):
         for name in names:
             (tmp_path / name).touch()
-        options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True}
-        return subprocess.run(command, shell=True, cwd=tmp_path, env=ENVIRONMENT, **options)
+        return patience.run(command, shell=True, cwd=tmp_path, env=env)
 
     return run
 
 
-def late_tests(done):
-    return done.stdout.partition("Tests that missed a deadline:\n")[2].splitlines()
+def passed(*runs):
+    """Returns the tests that have passed, and the native builds that have run."""
+    text = "".join(done.stdout for done in runs)
+    tests, builds = r"::test_(\S+) PASSED", r"^ran (test-a\w+|test-tsan)$"
+    return sorted(re.findall(tests, text)), sorted(re.findall(builds, text, re.M))
 
 
 @pytest.mark.processes
-def test_it_names_each_second_try(run):
-    done = run(".ci/run", "late-error", "late-filling")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert late_tests(done) == ["test_it.py::test_late_once", "test_it.py::test_long"]
-    assert re.search(r"slowest files.*\n +\d+ +\d+  test_it.py\n.* all 1 files", done.stdout)
+def test_ten_runs_from_fresh_clones_reach_every_case_once(run, tmp_path):
+    state = tmp_path / ".local/state/atoll/next-share"
+    state.parent.mkdir(parents=True)
+    state.write_text("7\n")
+    runs = [run("rm -rf passed && .ci/run") for _ in range(SHARES)]
+    assert [done.returncode for done in runs] == [0] * SHARES, runs[0].stdout + runs[0].stderr
+    assert passed(*runs) == (sorted(ALWAYS * SHARES + BREADTH), PLATFORMS)
+    assert "tool" in passed(runs[-3])[0]
+    assert state.read_text() == "7\n"
 
 
 @pytest.mark.processes
-def test_the_turn_gets_a_second_try_and_does_not_fill_the_time(run):
-    done = run(".ci/run", "late-turn")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert late_tests(done) == ["test_it.py::test_tool"]
-    assert done.stdout.count("::test_tool PASSED") == 1
-
-
-@pytest.mark.processes
-def test_three_missed_deadlines_fail_the_run(run):
-    done = run(".ci/run", "late-native", "late-error", "late-wait")
-    assert done.returncode != 0
-    assert "three or more" in done.stdout
-    assert "Link.late/(1, 2)" in late_tests(done)
-
-
-@pytest.mark.sampled(
-    "lint", "test-python", "assertion-once", "native-once", "integration", "turn-once"
-)
 @pytest.mark.parametrize(
-    "broken",
-    [
-        *("lint", "test-native", "test-tools", "test-python", "assertion", "test-sanitize"),
-        *("compile-asan", "assertion-once", "native-once", "process-once", "filling-once"),
-        *("integration", "turn-once"),
-    ],
+    ("broken", "share"),
+    [("lint", 0), ("test-tools", 0), ("logic", 0), ("process", 0), ("tool", 4), ("test-asan", 0)],
 )
-@pytest.mark.processes
-def test_no_second_try_hides_a_failure(run, tmp_path, broken):
-    earlier = tmp_path / ".pytest_cache/v/atoll/passed"
-    earlier.parent.mkdir(parents=True)
-    earlier.write_text('["test_it.py::test_steady"]')
-    beside = ["late-error"] if broken.startswith("assertion") else []
-    assert run(".ci/run", f"broken-{broken}", *beside).returncode != 0
+def test_a_failure_fails_the_run_and_its_share_comes_again(run, tmp_path, broken, share):
+    (tmp_path / "state").write_text(str(share))
+    assert run("CI_STATE=state .ci/run", f"broken-{broken}").returncode != 0
+    assert (tmp_path / "state").read_text() == str(share)
 
 
 @pytest.mark.processes
-def test_sanitizers_run_until_they_have_passed_with_these_files(run):
-    def stages(*names):
-        return re.findall(
-            r"==> make (?!test-turn)(\S+),", run("CI_MINUTES=0 .ci/run", *names).stdout
-        )
-
-    assert stages()[-1] == "test-sanitize"
-    assert stages()[-1] == "test-integration"
-    assert stages("csrc/new.h", "broken-test-sanitize")[-1] == "test-sanitize"
-    assert stages()[-1] == "test-sanitize"
+def test_a_named_share_notes_nothing_and_a_wrong_one_is_refused(run, tmp_path):
+    assert "tool" in passed(run("SHARE=4 CI_STATE=state .ci/run"))[0]
+    assert not (tmp_path / "state").exists()
+    refused = run("SHARE=10 .ci/run")
+    assert (refused.returncode, refused.stdout) == (2, "")
+    assert "from 0 to 9" in refused.stderr
 
 
-def test_the_filling_begins_with_the_last_change_and_ends_in_time(run, tmp_path):
-    """The first test moves the clock past the end."""
-    commit = "git add . && git -c user.name=a -c user.email=a@example.org commit -qm change"
-    for name in ("data", "rounds", "state"):
-        for folder in (f"tests/python/{name}", f"runtime/atoll/{name}"):
-            (tmp_path / folder).mkdir(parents=True)
-        text = "import time\ndef test(): time.time = lambda: 3e10"
-        (tmp_path / f"tests/python/{name}/test_{name}.py").write_text(text)
-    run(f"git init -q && {commit}")
-    run(commit, "runtime/atoll/state/new.py")
-    run(commit, "runtime/atoll/rounds/new.py")
-    done = run(f"'{sys.executable}' -m pytest -v --fill-until 2e10 tests")
-    assert done.returncode == 0, done.stdout
-    ran = re.findall(r"test_(\w+).py::test (\w+)", done.stdout)
-    assert ran == [("rounds", "PASSED"), ("state", "SKIPPED"), ("data", "SKIPPED")]
+@pytest.mark.processes
+def test_the_full_suite_goes_on_after_a_kill_and_a_failure(run, tmp_path):
+    killed = run("make test-full", "kill")
+    failed = run("make test-full", "broken-test-tsan")
+    (tmp_path / "broken-test-tsan").unlink()
+    ended = run("make test-full")
+    assert [bool(done.returncode) for done in (killed, failed, ended)] == [True, True, False]
+    assert passed(killed, failed, ended) == (BREADTH, [*PLATFORMS, "test-tsan"])
+    assert "not repeated: 21 passed" in failed.stdout
+    assert passed(run("make test-full")) == (BREADTH, PLATFORMS)
 
 
+@pytest.mark.processes
 def test_the_second_stage_runs_just_what_the_first_has_not_seen_pass(run, tmp_path):
     hide = "import sys; sys.modules['peft'] = None if os.path.exists('bare') else os"
     files = {
         "test_a.py": "import peft\ndef test_module(): pass",
-        "test_b.py": """import os, pytest
+        "test_it.py": """import os, pytest
 def test_plain(): pass
 def test_library(): import peft
 def test_program(): os.path.exists("bare") and pytest.skip("no etcd")
 @pytest.mark.processes
-def test_job(): pass
-@pytest.mark.processes
-@pytest.mark.essential
-def test_kill(): pass""",
+def test_job(): pass""",
         "hide.py": f"import os\n{hide}",
+        "pytest.ini": "[pytest]\naddopts = -p hide",
     }
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-
-    def passed(stage):
-        done = run(f"'{sys.executable}' -m pytest -v -p hide --stage {stage} test_a.py test_b.py")
-        assert done.returncode == 0, done.stdout
-        return set(re.findall(r"::test_(\w+) PASSED", done.stdout))
-
-    (tmp_path / "bare").touch()
-    assert passed("essential") == {"plain", "kill"}
+    first = run("make test", "bare")
+    assert (first.returncode, passed(first)[0]) == (0, ["plain"])
     (tmp_path / "bare").unlink()
-    assert passed("integration") == {"module", "library", "program", "job"}
+    assert passed(run("make test-integration"))[0] == ["job", "library", "module", "program"]
 
 
-def test_a_package_and_its_tests_have_one_name():
-    assert package_of("launcher/atoll_launcher/remote/up.py") == "remote"
-    assert package_of("tests/python/launcher/remote/test_up.py") == "remote"
-    assert package_of("examples/gpt.py") == package_of(
-        "tests/python/end_to_end/examples/test_gpt.py"
-    )
-
-
+@pytest.mark.processes
 def test_a_sample_of_cases_stays_and_a_wrong_id_is_an_error(run, tmp_path):
     def kept(wanted):
         marks = f"@pytest.mark.sampled({wanted})\n@pytest.mark.parametrize('x', 'abcde')"
         (tmp_path / "test_it.py").write_text(f"import pytest\n{marks}\ndef test(x): pass")
-        return run(f"'{sys.executable}' -B -m pytest -q --collect-only -m 'not full'").stdout
+        return run(f"{PYTEST} -q --collect-only --tier=logic").stdout
 
     assert re.findall(r"::test\[(.)\]", kept("3")) == ["a", "c", "e"]
     assert re.findall(r"::test\[(.)\]", kept("'b', 'd'")) == ["b", "d"]
     assert "test has no cases ['f']" in kept("'f'")
+
+
+def test_few_targets_and_marks_are_documented():
+    assert len(re.findall(r"^[a-z-]+:.*## ", (ROOT / "Makefile").read_text(), re.M)) <= 30
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    assert len(settings["tool"]["pytest"]["ini_options"]["markers"]) <= 6
 
 
 def test_the_files_that_tsan_leaves_out_use_nothing_that_starts_a_thread():

@@ -1,6 +1,7 @@
-"""Undoes fixes from the history, one at a time, and checks that a test of `make test` fails.
+"""Undoes fixes from the history, one at a time, and checks that every run of CI notices.
 
     python tests/python/undo_fixes.py FOLDER --seed 1 --count 40
+    python tests/python/undo_fixes.py FOLDER --breadth --count 400  # only fixes tested in breadth
     python tests/python/undo_fixes.py FOLDER --empty --count 100    # see emptied_functions.py
 
 A fix is a commit that changes tests, and at most 60 lines in at most three source files. The seed
@@ -9,6 +10,10 @@ draws from each package in turn. FOLDER gets these files for each drawn commit:
     COMMIT.patch    undoes it in today's source. Write it yourself if the code has changed since.
     COMMIT.tests    the likely tests, one a line. Correct them if they have been renamed.
     COMMIT.result   the first test that failed. Delete it to run the tests again.
+
+The likely tests of logic and the journeys run first, and those of breadth only if none has failed.
+A fault that only breadth notices fails this program: move a case that notices it out of breadth.
+With --breadth it draws only the fixes that have a likely test there, as no other can be such a one.
 
 With --empty it empties random functions of the main path instead, and names a seeded history that
 fails. The histories miss some, so they do not replace the other tests.
@@ -20,6 +25,7 @@ the tests run, so use a scratch clone. Native fixes need a rebuild, and are only
 from __future__ import annotations
 
 import argparse
+import functools
 import itertools
 import random
 import re
@@ -29,10 +35,13 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from filling import package_of
-
 ROOT = Path(__file__).parents[2]
 SOURCE = ("runtime", "launcher", "csrc")
+ALWAYS, BREADTH = ["--tier=logic", "--tier=journeys"], ["--tier=breadth"]
+ONLY_BREADTH = "ONLY BREADTH NOTICES: "
+_PACKAGE = re.compile(
+    r"(?:runtime/atoll/|launcher/atoll_launcher/)?(?:(?:control|storage|training|transport)/)?(\w+)/"
+)
 
 
 def git(*words: object, cwd: object = ROOT, check: bool = True) -> str:
@@ -57,7 +66,7 @@ def draw(seed: int, newest: str) -> list[tuple[str, str, str]]:
         }
         has_tests = any(path.startswith("tests/") for *_, path in files)
         if has_tests and 0 < len(sizes) <= 3 and sum(sizes.values()) <= 60:
-            package = package_of(max(sizes, key=sizes.get))
+            package = _PACKAGE.match(max(sizes, key=sizes.get))[1]
             packages[package].append((commit[:8], package, subject))
     generator = random.Random(seed)
     piles = [generator.sample(pile, len(pile)) for _, pile in sorted(packages.items())]
@@ -75,14 +84,32 @@ def undoing_patch(commit: str) -> str:
         return git("diff", "HEAD", "--", *SOURCE, cwd=clone)
 
 
+@functools.cache
+def todays_tests() -> dict[Path, list[str]]:
+    paths = sorted(ROOT.glob("tests/python/**/test_*.py"))
+    return {
+        path: re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.M) for path in paths
+    }
+
+
+def pytest(*words: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *words]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+
+
+def in_breadth() -> set[str]:
+    """Returns the tests and the files that have a case in breadth."""
+    cases = re.findall(r"^((\S+\.py)::\w+)", pytest("--collect-only", *BREADTH).stdout, re.M)
+    return {*itertools.chain(*cases)}
+
+
 def likely_tests(commit: str) -> list[str]:
     """Returns the tests that a commit has changed, or else the files that it has changed."""
     diff = git("show", "--format=", "--function-context", commit, "--", "tests/python")
     names = set(re.findall(r"^[+ ](?:async )?def (test_\w+)", diff, re.M))
     changed = set(re.findall(r"^\+\+\+ .*/(test_\w+\.py)", diff, re.M))
     tests, files = [], []
-    for path in sorted(ROOT.glob("tests/python/**/test_*.py")):
-        defined = re.findall(r"def (test_\w+)", path.read_text())
+    for path, defined in todays_tests().items():
         tests += [f"{path.relative_to(ROOT)}::{name}" for name in defined if name in names]
         files += [str(path.relative_to(ROOT))] * (path.name in changed)
     return tests or files
@@ -90,20 +117,21 @@ def likely_tests(commit: str) -> list[str]:
 
 def first_failure(patch: Path, tests: Path) -> str:
     """Returns pytest's line about the first test that fails with the patch, or nothing."""
-    options = ["-qx", "-m", "not full", "-rf", "--tb=short", "-p", "no:cacheprovider"]
     git("apply", patch)
     try:
-        command = [sys.executable, "-m", "pytest", *options, f"@{tests}"]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        for tiers, prefix in ((ALWAYS, ""), (BREADTH, ONLY_BREADTH)):
+            done = pytest("-x", "-rf", "--tb=short", *tiers, f"@{tests}")
+            with patch.with_suffix(".log").open("a") as log:
+                log.write(done.stdout + done.stderr)
+            if failed := re.search(r"^FAILED (.*)", done.stdout, re.M):
+                return prefix + failed[1]
     finally:
         git("apply", "--reverse", patch)
-    patch.with_suffix(".log").write_text(done.stdout + done.stderr)
-    failed = re.search(r"^FAILED (.*)", done.stdout, re.M)
-    return failed[1] if failed else ""
+    return ""
 
 
 def check(stem: Path, *, is_dry: bool) -> tuple[bool, str]:
-    """Returns whether a test notices the loss of a fix, and that test or what to do."""
+    """Returns whether CI always notices the loss of a fix, and that test or what to do."""
     patch, tests, result = (stem.with_suffix(one) for one in (".patch", ".tests", ".result"))
     if not patch.exists():
         patch.write_text(undoing_patch(stem.name))
@@ -117,7 +145,8 @@ def check(stem: Path, *, is_dry: bool) -> tuple[bool, str]:
             return False, "not run"
         result.write_text(first_failure(patch, tests))
     failure = result.read_text().strip()
-    return bool(failure), failure or f"NO TEST FAILS; see {stem.name}.log"
+    is_noticed = bool(failure) and not failure.startswith(ONLY_BREADTH)
+    return is_noticed, failure or f"NO TEST FAILS; see {stem.name}.log"
 
 
 def main() -> int:
@@ -126,6 +155,7 @@ def main() -> int:
     parser.add_argument(
         "--empty", nargs="?", const="", metavar="TEXT", help="empty functions with this in the name"
     )
+    parser.add_argument("--breadth", action="store_true", help="only fixes with tests in breadth")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--count", type=int, default=40)
     parser.add_argument("--newest", default="HEAD", help="the last commit to draw from")
@@ -138,8 +168,10 @@ def main() -> int:
         import emptied_functions
 
         return emptied_functions.main(args.folder, args.seed, args.count, args.empty)
-    noticed = []
+    noticed, wanted = [], in_breadth() if args.breadth else None
     for commit, package, subject in draw(args.seed, args.newest):
+        if wanted is not None and wanted.isdisjoint(likely_tests(commit)):
+            continue
         stem = args.folder.resolve() / commit
         if (skip := stem.with_suffix(".skip")).exists():
             text = f"passed over: {skip.read_text().strip()}"
@@ -149,7 +181,7 @@ def main() -> int:
         print(f"| {commit} | {package} | {subject} | {text} |", flush=True)
         if len(noticed) == args.count:
             break
-    print(f"a test fails for {sum(noticed)} of {len(noticed)} fixes")
+    print(f"every run of CI notices the loss of {sum(noticed)} of {len(noticed)} fixes")
     return not all(noticed)
 
 

@@ -1,7 +1,7 @@
 """Compares the torch.distributed backend `atoll` with gloo, on this machine, in one run.
 
-    make bench-backend                              (or: backend.py)
-    make bench-backend BACKEND_ARGS="--members 2 --sizes 1KiB --ops all_reduce --json raw.json"
+    python bench/python/collectives/backend.py
+    python bench/python/collectives/backend.py --members 2 --sizes 1KiB --ops all_reduce
     ... --device cuda         tensors of an accelerator, which all members share
 
 The backends alternate several times at each size, so that machine noise affects them equally.

@@ -1,6 +1,6 @@
 """Compares the step of one elastic worker with that of torch's own loop.
 
-    make bench-elastic-step      (DEVICE=cuda STEP_ARGS="--no-compile --profile")
+    python bench/python/elastic/elastic_step.py --device cuda --no-compile --profile
 
 Both train the same layers on the same micro-batches, clip the gradient, and with --compile compile
 each layer and the loss. torch's loop has fused AdamW and may take nondeterministic kernels.

@@ -1,6 +1,6 @@
 """Compares the goodput of a real quorum job under `atoll chaos` with its prediction.
 
-    make bench-goodput GOODPUT_ARGS="--minutes 10 --speeds 1 1 0.5 0.25"
+    OMP_NUM_THREADS=1 python bench/python/jobs/goodput.py --minutes 10 --speeds 1 1 0.5 0.25
 
 Processes, exchanges and SIGKILLs are real. A step sleeps, as a host does while its accelerator
 computes. A step is useful if the job's journal records its sample as part of the model. The

@@ -1,7 +1,7 @@
 """Measures how long a job stalls when a member dies or freezes, and how long a join takes.
 
-    make bench-recovery              (or: .venv/bin/python bench/python/membership/recovery.py)
-    make bench-recovery RECOVERY_ARGS="--members 3 --sizes 1MiB --events 50 --kinds kill"
+    python bench/python/membership/recovery.py
+    python bench/python/membership/recovery.py --members 3 --sizes 1MiB --events 50 --kinds kill
 
 Real islands all-reduce continuously with default settings. One is killed (SIGKILL) or frozen
 (SIGSTOP), and the time runs until the slowest survivor commits in a later view. Then a new island

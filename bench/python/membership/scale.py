@@ -1,8 +1,8 @@
 """Measures the coordinator's cost of joins, losses and heartbeats by the number of peers.
 
-    make bench-scale                              # 10, 100, 1,000, 10,000
+    python bench/python/membership/scale.py                 # 10, 100, 1,000, 10,000
     python bench/python/membership/scale.py --peers 100 1000
-    make bench-scale SCALE_ARGS="--grpc 500"      # over real connections: scale_grpc.py
+    python bench/python/membership/scale.py --grpc 500      # over real connections: scale_grpc.py
 
 It drives the real state machine, with its encodings for the store and the wire, from scripted peers
 without gRPC or disk. All times are CPU time of this process, including the script.

@@ -1,6 +1,6 @@
 """Measures membership over real connections, with a coordinator process and one stream per peer.
 
-    make bench-scale SCALE_ARGS="--grpc 500"
+    python bench/python/membership/scale.py --grpc 500
 
 The peers (scale_peers.py) have the real state machine and gRPC stream, but no data plane. They
 share this machine with the coordinator, so wall times include them; CPU times are the coordinator's

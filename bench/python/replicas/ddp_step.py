@@ -1,6 +1,6 @@
 """Measures the overhead of a fault-tolerant step, with small models and replicas on loopback.
 
-    make bench-ddp               (or: ddp_step.py --replicas 3)
+    python bench/python/replicas/ddp_step.py --replicas 3
 
 One single-threaded process per replica trains the same small model: first independently (forward,
 backward and optimizer step), then with torch's DistributedDataParallel over gloo, then as replicas

@@ -1,6 +1,6 @@
 """Measures how long a replica takes to join a `FaultTolerantDDP`, and how it slows the others.
 
-    make bench-join              (JOIN_ARGS="--parameters 100 --holders 2 --method diloco")
+    python bench/python/replicas/replica_join.py --parameters 100 --holders 2 --method diloco
 
 State holders train a model of equal layers with AdamW, one thread each. After a few steps another
 replica joins, with its imports done and its model built. With DiLoCo, a step is a round of one SGD

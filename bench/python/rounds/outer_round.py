@@ -1,7 +1,7 @@
 """Measures the CPU time of a round apart from the network, in units of one copy of the model.
 
-    make bench-outer                     (or: .venv/bin/python bench/python/rounds/outer_round.py)
-    make bench-outer OUTER_ARGS="--parameters 10 --cases diloco noloco"
+    OMP_NUM_THREADS=1 python bench/python/rounds/outer_round.py
+    OMP_NUM_THREADS=1 python bench/python/rounds/outer_round.py --parameters 10 --cases diloco
 
 Two single-process islands on this machine exchange an untrained model over shared memory, each with
 one torch thread. The result is the median CPU time of all of an island's threads per round. A copy

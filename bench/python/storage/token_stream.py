@@ -1,6 +1,6 @@
 """Measures how fast islands read token files, and whether their training loops wait for data.
 
-    make bench-tokens TOKENS_ARGS="--rate 1.0 --mb 2000 --files 1 10"
+    OMP_NUM_THREADS=1 python bench/python/storage/token_stream.py --rate 1.0 --mb 2000
 
 Single-process islands on this machine read one set of files from its disk. In one row they consume
 `--rate` GB of tokens per second in total, computing until each batch is due. In the next they take

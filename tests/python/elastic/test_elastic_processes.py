@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 from dataclasses import replace
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
@@ -107,9 +106,7 @@ class Job:
         ]
 
 
-full = pytest.mark.skipif(
-    os.environ.get("ELASTIC_TESTS") != "full", reason="part of the full matrix: make test-elastic"
-)
+full = pytest.mark.full
 
 KILLS = [
     pytest.param(Death(what="input", nth=3), 1, False, marks=full),  # mid-forward

@@ -1,7 +1,6 @@
 """The tests of a library's home pass with the old releases that recipes pin.
 
-`make test-yaml` installs them all, and `make test-turn` one. `test_launch_files.py` has the old
-releases of Transformers.
+`test_launch_files.py` has the old releases of Transformers.
 """
 
 import os
@@ -11,18 +10,17 @@ from pathlib import Path
 import pytest
 
 import patience
+from installed import installed
 
 TESTS = Path(__file__).resolve().parents[1]
-FOLDERS = TESTS.parents[1] / ".venv-yaml/site-packages"
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
 
 def run(release: str, *words: object) -> str:
     """Runs Python with a release's folder before the installed libraries."""
-    if not (FOLDERS / release).exists():
-        pytest.skip(f"{release} is missing; make test-yaml installs it")
-    env = os.environ | {"PYTHONPATH": f"{FOLDERS / release}{os.pathsep}{TESTS}"}
+    folder = installed(f"site-packages/{release}")
+    env = os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{TESTS}"}
     command = [sys.executable, *map(str, words)]
     done = patience.run(command, env=env, timeout=1100)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]

@@ -15,7 +15,7 @@ _BLIND_ROUNDS = 3
 _MOMENTS = 200
 """Later the rules are evaluated about this many times in a run."""
 _OP_S = 0.007
-"""The loop's own work for the exchange of one fragment, by `make bench-waiting`."""
+"""The loop's own work for the exchange of one fragment, by bench/python/rounds/waiting.py."""
 _COSTLY = 0.2
 """A run is short of rounds if it takes this part longer than on a link without limits."""
 

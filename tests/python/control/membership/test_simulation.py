@@ -12,7 +12,7 @@ from atoll.control.simulator.checks import Violation
 from atoll.control.simulator.run import simulate
 from variants import full
 
-SEEDS = 300  # `make test` runs one block of them, and `make simulate` 10,000.
+SEEDS = 300  # `make test` runs one block of them.
 BLOCK = 50
 REGRESSION_SEEDS = [
     548,

@@ -201,9 +201,7 @@ def test_two_islands_behind_nat_train_through_a_relay(tmp_path):
         assert not re.search(r" [bd] left ", job.log("coordinator"))
 
 
-@pytest.mark.skipif(
-    "REACH_TESTS" not in os.environ, reason="make test-reach runs it: half a minute"
-)
+@pytest.mark.full
 def test_two_members_whose_path_is_cut_rejoin_through_a_relay(tmp_path):
     """The expelled island gets a relay without waiting for any dial to time out."""
 

@@ -23,7 +23,6 @@ from atoll_launcher.trust.certs import make_authority, make_token
 from launched import Job, assert_last_round_is_stored, atoll, until
 
 pytestmark = pytest.mark.processes
-long = pytest.mark.skipif("REACH_TESTS" not in os.environ, reason="make test-reach runs it")
 
 WORLD, CONFINED = "10.78.0.1", "10.78.1.1"
 COORDINATOR = f"{WORLD}:443"
@@ -155,8 +154,8 @@ class World:
     ("program", "ports"),
     [
         ("tinyproxy", "ConnectPort 443"),
-        pytest.param("tinyproxy", "", marks=long),
-        pytest.param("squid", "443", marks=long),
+        pytest.param("tinyproxy", "", marks=pytest.mark.full),
+        pytest.param("squid", "443", marks=pytest.mark.full),
     ],
 )
 def test_an_island_trains_through_a_proxy_that_cuts_its_streams(tmp_path, program, ports):

@@ -1,6 +1,7 @@
 """Kills single processes of islands near an exchange and checks that all agree on its outcome.
 
-    make kill-processes KILLS_ARGS="--how fsdp --kills 100"
+    export PYTHONPATH=tests/python OMP_NUM_THREADS=1
+    python tests/python/end_to_end/processes/kill_processes.py --how fsdp --kills 100
 
 Each kill falls within 10 ms of the victim's exchange. After every round the parameters must be
 equal within each shard group with FSDP, everywhere with DDP, and within each island with NoLoCo.

@@ -1,6 +1,7 @@
 """Kills islands of a real job at random moments and checks progress and consistency.
 
-    make kills KILLS_ARGS="--islands 4 --kills 10 --seed 1"
+    export PYTHONPATH=tests/python OMP_NUM_THREADS=1
+    python tests/python/end_to_end/processes/kill_rounds.py --islands 4 --kills 10 --seed 1
 
 A launcher runs and restarts islands of `worker.py`, whose rounds are almost all transfer. After
 every kill a new round must commit within the deadline. At the end the journals of all islands must

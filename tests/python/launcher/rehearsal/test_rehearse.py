@@ -175,7 +175,7 @@ LATER_FAULTS = {
 }
 
 
-@pytest.mark.skipif(not os.getenv("REHEARSAL_TESTS"), reason="make test-rehearsal runs it")
+@pytest.mark.full
 @pytest.mark.parametrize("faults", LATER_FAULTS)
 def test_a_fault_that_shows_later_is_named(user, faults):
     link = "10mbit" if "every-step" in faults else "1gbit"

@@ -1,6 +1,6 @@
 """Causes twelve faults in real jobs. `atoll status` must say what, since when, and what to do.
 
-`make test-faults` runs them with the real time limits and prints each screen.
+They run with the real time limits, and `pytest -s` prints each screen.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """A running job of an earlier release is upgraded by the changelog's steps.
 
-EARLIER_ATOLL names the `atoll` commands of the earlier releases, as PATH does. `make test-turn`
-installs the last one.
+EARLIER_ATOLL names the `atoll` commands of the earlier releases, as PATH does. Without it, the test
+takes the last release from the repository's history.
 """
 
 from __future__ import annotations
@@ -16,21 +16,23 @@ from pathlib import Path
 import pytest
 
 import patience
+from installed import installed
 from launched import atoll, until
 from ports import free_port
 
 SCRIPT = Path(__file__).with_name("upgraded_island.py")
-EARLIER = [*filter(None, os.environ.get("EARLIER_ATOLL", "").split(os.pathsep))]
+EARLIER = os.environ.get("EARLIER_ATOLL", "last").split(os.pathsep)
 SITES = ("palm", "reef")
 PATIENCE_S = 180.0
 
 
 @pytest.mark.processes
-@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("earlier", EARLIER)
 def test_the_same_commands_finish_the_job(earlier, tmp_path):
     """Two sites with certificates and the default folders, and a coordinator with a store."""
+    if earlier == "last":
+        earlier = installed("atoll-last") / "bin/atoll"
     address, certs = f"127.0.0.1:{free_port()}", tmp_path / "certs"
     for words in (["init", "--job=old"], *(["issue", site] for site in SITES)):
         subprocess.run([earlier, "certs", *words], cwd=tmp_path, check=True)

@@ -16,16 +16,13 @@ PAUSES_S = (min(20, 0.25 * 1.5**n) for n in itertools.count())
 
 
 def run_islands(folder, command, *options, libraries=""):
-    """`libraries` names a folder that `make test-yaml` has installed."""
-    import pytest
-
-    import patience
+    """`libraries` names a folder of other libraries in the Makefile."""
+    import patience  # The islands import this file too, and lack these.
+    from installed import installed
 
     paths = [HERE, ROOT / "tests/python/model/weights"]
     if libraries:
-        paths.insert(0, ROOT / ".venv-yaml/site-packages" / libraries)
-        if not paths[0].exists():
-            pytest.skip(f"{paths[0]} is missing; make test-yaml installs it")
+        paths.insert(0, installed(f"site-packages/{libraries}"))
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
     env |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "HF_HUB_OFFLINE": "1"}
     env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"

@@ -1,6 +1,6 @@
 """LLaMA-Factory, ms-swift and axolotl train a LoRA adapter from their own YAML, on two sites.
 
-Each tool has an environment of its own, which `make test-yaml` installs.
+Each tool has an environment of its own.
 """
 
 import contextlib
@@ -19,6 +19,7 @@ from tool_site import COMMANDS, EPOCHS, RATE, WARMUP, adapter_of, checkpoints
 import atoll_launcher
 import launched
 from atoll import _core
+from installed import installed
 from ports import free_port
 
 ROOT = Path(atoll_launcher.__file__).parents[2]
@@ -56,9 +57,7 @@ class Tool:
 
     def __init__(self, name, folder):
         self.name, self.model = name, folder / "model"
-        self._bin = ROOT / ".venv-yaml" / name / "bin"
-        if not (self._bin / COMMANDS[name][0]).exists():
-            pytest.skip(f"{name} is not installed; make test-yaml installs it")
+        self._bin = installed(name) / "bin"
         (library := folder / "library" / "atoll").mkdir(parents=True)
         for part in {
             one.name: one for one in [*ROOT.glob("runtime/atoll/*"), Path(_core.__file__)]
@@ -130,7 +129,14 @@ def rates_of(site):
     return [*map(float, (site / "rates-0").read_text().split())]
 
 
-@pytest.fixture(scope="module", params=COMMANDS)
+SHARES = {"llamafactory": 1, "ms-swift": 4, "axolotl": 7}
+"""A run of CI installs one tool beside that of the journey."""
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(name, marks=pytest.mark.full(share=SHARES[name])) for name in COMMANDS],
+)
 def tool(request, tmp_path_factory):
     return Tool(request.param, tmp_path_factory.mktemp(request.param))
 

@@ -1,4 +1,4 @@
-"""Fetching from holders with slow uplinks. `make bench-uplinks` measures the speedup."""
+"""Fetching from holders with slow uplinks. uplinks.py measures the speedup."""
 
 import pytest
 from uplinks import fetch

@@ -1,8 +1,9 @@
 """Measures a joiner with a fast link that fetches in parallel from members with slow uplinks.
 
-    make bench-uplinks               how much faster three holders are than one
-    make bench-uplinks UPLINKS_ARGS="--mib 48 --holders 2 4"
-    make bench-uplinks UPLINKS_ARGS="--holders 1 --mbit 100 1000 --dtypes float32 bfloat16"
+    export OMP_NUM_THREADS=1
+    python tests/python/transport/state/uplinks.py    # how much faster three holders are than one
+    python tests/python/transport/state/uplinks.py --mib 48 --holders 2 4
+    python tests/python/transport/state/uplinks.py --holders 1 --mbit 100 1000 --dtypes bfloat16
                                      ... and what compressing saves on faster lines
 
 The members keep training meanwhile. Each runs in a network namespace whose rate is limited by tc

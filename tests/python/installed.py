@@ -1,0 +1,21 @@
+"""Installs another tool, release or set of libraries when a test first needs it.
+
+The Makefile has their rules and releases. They stay in .venv-yaml/ for later runs.
+"""
+
+import fcntl
+import subprocess
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def installed(name: str) -> Path:
+    """Returns the folder .venv-yaml/NAME. Fails if it cannot be installed."""
+    (folder := ROOT / ".venv-yaml").mkdir(exist_ok=True)
+    with (folder / f".lock-{Path(name).name}").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another worker may need the same.
+        words = ["make", "-s", f".venv-yaml/{name}"]
+        done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return folder / name
