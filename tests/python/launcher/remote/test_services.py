@@ -161,7 +161,8 @@ def test_a_job_over_ssh_outlasts_reboots_of_every_machine(launch, sshd, tmp_path
     path.write_text(text.replace("[job]", "[job]\nmax_restarts = 1"))
     first = launch("up", "--end-file=ended", str(path))
     address = first.wait_for("listening")["address"]
-    first.wait_for("round", round=3)
+    while first.wait_for("round")["round"] < 3:  # Not every round is reported.
+        pass
 
     (tmp_path / "palm/down").touch()
     shut_down(tmp_path / "palm", b"run")
@@ -182,7 +183,7 @@ def test_a_job_over_ssh_outlasts_reboots_of_every_machine(launch, sshd, tmp_path
     second = launch("up", "--end-file=ended", str(path))
     second.wait_for("restarting", island="reef")
     (tmp_path / "reef/down").unlink()
-    assert int(re.search(r"round (\d+)", second.wait_for("restored")["message"])[1]) >= reached
+    assert int(re.search(r"round (\d+)", second.ever("restored")["message"])[1]) >= reached
     assert not (tmp_path / "ended").exists()
     assert atoll("stop", cwd=tmp_path).returncode == 0
     assert second.end()[0] == 5
