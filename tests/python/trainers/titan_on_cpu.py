@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
+import torch.distributed.fsdp
 
 from atoll.trainers.torchtitan import on_island
 

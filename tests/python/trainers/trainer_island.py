@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
+import torch.distributed.fsdp
 from torch.utils.data import DataLoader
 
 import atoll
