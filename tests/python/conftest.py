@@ -115,8 +115,10 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
     cases = yield
-    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("sampled")):
-        variants.sample(cases, mark.args)
+    if isinstance(cases, list) and cases:
+        tiers.check_journeys(cases)
+        if mark := cases[0].get_closest_marker("sampled"):
+            variants.sample(cases, mark.args)
     return cases
 
 
@@ -131,7 +133,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _rank(item: pytest.Item) -> int:
     marks = {mark.name for mark in item.iter_markers()}
-    if "journey" in marks or any("share" in one.kwargs for one in item.iter_markers("full")):
+    if tiers.is_journey(item) or any("share" in one.kwargs for one in item.iter_markers("full")):
         return 0
     return 1 if "full" in marks else 2 if marks & {"processes", "in_memory"} else 3
 

@@ -3,6 +3,7 @@
 It runs here in a tiny project, with the real Makefile's rules for tests, pytest and conftest.py.
 """
 
+import itertools
 import re
 import shutil
 import sys
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import patience
-from tiers import SHARES
+from tiers import SHARES, journeys
 
 ROOT = Path(__file__).parents[2]
 PYTEST = f"'{sys.executable}' -B -m pytest"
@@ -36,7 +37,6 @@ def test_logic():
 def test_process():
     check("process")
 @pytest.mark.full
-@pytest.mark.journey("page.md")
 def test_journey():
     pass
 @pytest.mark.full(share=4)
@@ -64,6 +64,7 @@ def run(tmp_path):
     real = (ROOT / "Makefile").read_text()
     rules = real[real.index("\ntest-integration:") : real.index("\n# Each of these tools")]
     files = {"Makefile": STUBS + rules, "test_it.py": TESTS, "pytest.ini": "[pytest]"}
+    files["journeys.txt"] = "page.md\n    test_it.py::test_journey\n"
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     env = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -159,6 +160,23 @@ def test_a_sample_of_cases_stays_and_a_wrong_id_is_an_error(run, tmp_path):
     assert re.findall(r"::test\[(.)\]", kept("3")) == ["a", "c", "e"]
     assert re.findall(r"::test\[(.)\]", kept("'b', 'd'")) == ["b", "d"]
     assert "test has no cases ['f']" in kept("'f'")
+
+
+def test_each_page_of_a_users_task_has_a_journey():
+    parts = "start", "train", "operate", "other"
+    pages = {f"{part}/{page.name}" for part in parts for page in ROOT.glob(f"docs/{part}/*.md")}
+    assert {*itertools.chain(*journeys().values())} == {*pages, "migrate/upgrading.md"}
+    for journey in journeys():
+        file, test = journey.partition("[")[0].split("::")
+        assert f"\ndef {test}(" in (ROOT / "tests/python" / file).read_text()
+
+
+@pytest.mark.processes
+def test_a_journey_whose_case_is_gone_is_an_error(run, tmp_path):
+    (tmp_path / "journeys.txt").write_text("page.md\n    test_it.py::test_seed[30]\n")
+    done = run("make test")
+    assert done.returncode != 0
+    assert "journeys.txt names test_it.py::test_seed[30]" in done.stdout
 
 
 def test_few_targets_and_marks_are_documented():

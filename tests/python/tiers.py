@@ -5,9 +5,11 @@ docs/internals/testing.md says what each tier holds.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import importlib.util
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -20,11 +22,41 @@ LIBRARIES = {
     *("tensorboard", "wandb", "torchmetrics", "pytorch_optimizer"),
 }
 """`make test` does not install these."""
+_HERE = Path(__file__).parent
+
+
+@functools.cache
+def journeys() -> dict[str, list[str]]:
+    """Returns the pages of each case in journeys.txt."""
+    found, pages = {}, []
+    for line in (_HERE / "journeys.txt").read_text().splitlines():
+        if line.startswith(" "):
+            found[line.strip()] = pages
+        elif not line.startswith("#"):
+            pages = line.split()
+    return found
+
+
+def is_journey(item: pytest.Item) -> bool:
+    return _listed_as(item) in journeys()
+
+
+def check_journeys(cases: list[pytest.Item]) -> None:
+    """Fails if journeys.txt names a case that this test does not have."""
+    ids = [_listed_as(case) for case in cases]
+    test = ids[0].partition("[")[0]
+    for journey in journeys():
+        if journey.partition("[")[0] == test and journey not in ids:
+            pytest.fail(f"journeys.txt names {journey}, but the cases are {ids}", pytrace=False)
+
+
+def _listed_as(item: pytest.Item) -> str:
+    return item.nodeid.removeprefix("tests/python/")
 
 
 def tier_of(item: pytest.Item) -> str:
     marks = {mark.name for mark in item.iter_markers()}
-    if "journey" in marks:
+    if is_journey(item):
         return "journeys"
     if "full" in marks:
         return "breadth"

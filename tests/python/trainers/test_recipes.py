@@ -50,7 +50,7 @@ def check_ends(job, plain):
     assert job.rates == plain.rates
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled("0", "12", "24", "35", "43", "47", "59")  # 43 has failed.
 @pytest.mark.parametrize("seed", range(60))
 def test_a_job_takes_the_steps_of_the_recipe(seed):
     islands, recipe = drawn(seed)

@@ -62,7 +62,6 @@ ONCE_FAILED = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("seed", "expected"), [(int(n), one) for one in ONCE_FAILED for n in ONCE_FAILED[one].split()]
 )
@@ -70,7 +69,6 @@ def test_a_seed_that_has_failed(seed, expected):
     assert restart_seeds.run(seed) == expected
 
 
-@pytest.mark.full
 def test_an_island_is_told_if_the_only_holder_of_the_best_checkpoint_is_killed_at_the_end():
     plain = restart_seeds.undisturbed(61243 // 8)
     job = Job(plain.script, restart_seeds.drawn(61243, plain)).run()
