@@ -64,11 +64,12 @@ async def train(trial: Trial, tokens: Path, *, compiles: bool) -> summary.Result
     """Runs one job. If an island fails unasked, there is no result."""
     async with coordinating("study", trial.arm.islands, PATIENCE_S) as coordinator:
         with tempfile.NamedTemporaryFile() as file:
+            options = {"compiles": compiles, "has_begun": multiprocessing.Event()}
 
             def start(number: int) -> multiprocessing.Process:
                 arguments = (trial, tokens, Path(file.name), coordinator.address, number)
                 process = multiprocessing.Process(
-                    target=island.main, args=arguments, kwargs={"compiles": compiles}
+                    target=island.main, args=arguments, kwargs=options
                 )
                 process.start()
                 return process

@@ -12,6 +12,7 @@ import signal
 import statistics
 import time
 from dataclasses import asdict
+from multiprocessing.synchronize import Event
 from pathlib import Path
 
 import pretrain
@@ -120,7 +121,14 @@ def compile_whole(model: torch.nn.Module, x: torch.Tensor) -> None:
 
 
 def main(
-    trial: Trial, tokens: Path, result: Path, address: str, number: int, *, compiles: bool
+    trial: Trial,
+    tokens: Path,
+    result: Path,
+    address: str,
+    number: int,
+    *,
+    compiles: bool,
+    has_begun: Event,
 ) -> None:
     scale, arm = trial.scale, trial.arm
     os.environ["LOCAL_RANK"] = str(number)
@@ -160,8 +168,14 @@ def main(
         total = round(scale.steps * arm.longer) * scale.batch
         order = {"seed": trial.seed, "private": bool(arm.apart)}
         members = before = None
+        # The others would poll island 0's manifest until it has opened its data, and each answer
+        # counts as sent. Sites with their own data open it together, and poll nothing.
+        if number and not arm.apart:
+            has_begun.wait()
         for x, y in session.batches(data, batch_size=batch_size, samples=total, **order):
-            members = members or session.view.ids
+            if members is None:
+                members = session.view.ids
+                has_begun.set()
             is_intact = session.view.ids == members and len(members) == arm.islands
             if not (is_intact or arm.churn or arm.kills):
                 raise SystemExit(f"{trial.name} lost an island, so its result would not count")

@@ -1,11 +1,12 @@
 """The study of quality runs real jobs, and skips those that it has run."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import patience
 
 STUDY = Path(__file__).parents[4] / "bench/python/reproduce/study.py"
 
@@ -18,7 +19,7 @@ def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
     page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n<!-- end -->\n")
     command = [sys.executable, STUDY, "smoke", "--out", tmp_path / "results", "--cache", tmp_path]
     for more in (["--arms", "data-parallel"], []):
-        done = subprocess.run([*command, *more], capture_output=True, text=True, check=False)
+        done = patience.run([*command, *more])
         assert done.returncode == 0, done.stdout + done.stderr
     plain, auto = map(json.loads, (tmp_path / "results/smoke.jsonl").read_text().splitlines())
     tokens, sent, loss = auto["curve"][-1]
