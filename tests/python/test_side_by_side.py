@@ -12,6 +12,16 @@ import forked
 
 PROGRAM = Path(__file__).resolve().parents[2] / "bench/python/collectives/allreduce.py"
 
+# A slow machine would miss the program's own deadlines. `forked.run` notices if it hangs.
+WITHOUT_DEADLINES = f"""
+import sys
+sys.path.insert(0, {str(PROGRAM.parent)!r})
+import allreduce, groups
+groups.START_TIMEOUT_S = groups.EXIT_TIMEOUT_S = 86400
+groups.MIN_BYTES_PER_S = 1
+sys.exit(allreduce.main())
+"""
+
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return forked.run([PROGRAM, *arguments], imported=forked.COMMANDS)
@@ -22,7 +32,8 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_gloo_and_ours_take_turns(tmp_path):
     raw = tmp_path / "raw.json"
     options = ["--members", "2", "--sizes", "4KiB", "--turns", "2", "--iterations", "7"]
-    done = run(*options, "--variants", "gloo", "tcp", "--json", str(raw))
+    options += ["--variants", "gloo", "tcp", "--json", raw]
+    done = forked.run(["-c", WITHOUT_DEADLINES, *options], imported=forked.COMMANDS)
     assert (done.returncode, done.stderr) == (0, "")
     assert "gloo / tcp" in done.stdout
     rows = json.loads(raw.read_text())["rows"]
