@@ -1,9 +1,10 @@
 """An island of DDP processes: steered_island.py FOLDER [more]
 
 It trains until it is stopped or, with `more`, for 50 further rounds on added data. Island-2 soon
-takes a wrong rate, and all learn nonsense while FOLDER/diverge exists.
+takes a wrong rate, and all learn nonsense while FOLDER/diverge exists, from the next round on.
 """
 
+import contextlib
 import sys
 import time
 from pathlib import Path
@@ -13,6 +14,16 @@ import torch.distributed as dist
 from torch.utils.data import TensorDataset
 
 import atoll
+
+
+def learns_nonsense(round_):
+    """All begin in the same round, because an island that began alone would be an outlier."""
+    if not (folder / "diverge").exists():
+        return False
+    with contextlib.suppress(FileExistsError):
+        (folder / "first round").symlink_to(str(round_ + 1))
+    return round_ >= int((folder / "first round").readlink().name)
+
 
 folder, has_more = Path(sys.argv[1]), "more" in sys.argv
 dist.init_process_group("gloo")
@@ -32,7 +43,7 @@ with atoll.join() as session:
     for inputs, targets in session.batches(data, batch_size=16, rounds=last):
         is_bad = session.island == "island-2" and outer.round >= 5
         inner.param_groups[0]["lr"] = 10 if is_bad else 0.03 * min(1, (last - outer.round) / 25)
-        loss = (wrapped(inputs) - targets - 30 * (folder / "diverge").exists()).square().mean()
+        loss = (wrapped(inputs) - targets - 30 * learns_nonsense(outer.round)).square().mean()
         loss.backward()
         inner.step()
         inner.zero_grad()

@@ -69,6 +69,7 @@ def stop_between_processes(folder):
 
 def final_loss(folder, monkeypatch, *, faults):
     monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(folder / "checkpoints"))
+    monkeypatch.setenv("ATOLL_CHECKPOINT_KEEP", "1000")  # A slow test must still find its rounds.
     rng = random.Random(30)
     with Steered(folder, 2 + faults, 2) as job:
         job.until_round(20)
@@ -88,6 +89,7 @@ def final_loss(folder, monkeypatch, *, faults):
         job.order("set", "outer_lr=0.8", "lr_scale=0.2")
         if faults:
             job.kill_one(rng)
+        job.until_round(paused)
         assert job.events("round")[-1]["round"] == paused
         job.order("resume")
         changed = job.round_of("outer_lr") + 1
