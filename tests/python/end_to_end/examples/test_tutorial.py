@@ -24,7 +24,8 @@ from launched import until
 def reader_of(page, folder):
     other = os.getenv("TUTORIAL_ENV")
     path = f"{other or sys.prefix}/bin:{os.environ['PATH']}"
-    env = {"PATH": path} if other else os.environ | {"PATH": path}
+    startup = f"{Path(__file__).with_name('readers_machine')}:{os.environ['PYTHONPATH']}"
+    env = {"PATH": path} if other else os.environ | {"PATH": path, "PYTHONPATH": startup}
     with lines.spaces(lines.Lines(mbit=(100, 100), sites=(0, 0))) as spaces:
         machines = {
             name: tutorial.Machine(folder / name, space, env)
@@ -32,6 +33,12 @@ def reader_of(page, folder):
         }
         with tutorial.Reader(machines, folder, page) as reader:
             yield reader
+
+
+def has_a_round(site):
+    """Whether a site's newest run has ended a round. It counts among a round's islands as soon as
+    it is a member, but has nothing to store before that."""
+    return any(journal.read(max(site.glob(".atoll/train-*"))).values())
 
 
 @pytest.mark.full
@@ -44,6 +51,8 @@ def test_the_tutorial(tmp_path):
             reader.follow(step)
             if step.command.startswith("promtool"):
                 until(lambda: "loss 0.7" in reader.terminals["reef"].text, "a low loss", 150)
+            if step.terminal == "reef" and "atoll run" in step.command:
+                until(lambda: has_a_round(tmp_path / "reef"), "reef's first round")
         reader.terminals["reef"].wait()
     palm, reef = (reader.terminals[name].text for name in ("palm-1", "reef"))
     assert palm.endswith("17 + 25 = 42\n")
