@@ -2,6 +2,14 @@ import os
 import subprocess
 
 import pytest
+from simulated_jobs import Job
+
+
+@pytest.fixture
+def job(tmp_path):
+    """The whole test runs on this simulated host's clock."""
+    with Job(tmp_path) as job:
+        yield job
 
 
 @pytest.fixture

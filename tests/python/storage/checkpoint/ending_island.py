@@ -105,15 +105,13 @@ elif kind == "replicas-on-tokens":
     done, tokens = ddp.step, atoll.TokenFiles("tokens.npy", 4)
     note("began")
     for x in session.batches(tokens, batch_size=3, steps=rounds, epochs=1):
-        note("drew", samples=(x[:, 0] // 4).tolist(), peer=session.peer_id.hex())
-        hook("batch")
         optimizer.zero_grad()
         loss = ddp(data[x[:, 0] // 4]).square().mean()
         scaler.scale(loss).backward()
         scaler.step(optimizer, loss)
         scaler.update()
         done = ddp.step
-        note("round", slots=ddp.slots, scale=scaler.get_scale(), used=ddp.progress.samples)
+        note("round", slots=ddp.slots, scale=scaler.get_scale())
         hook("step")
     hook("loop")
 else:

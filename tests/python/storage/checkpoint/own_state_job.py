@@ -1,10 +1,10 @@
 """A training script with much per-island state: AdamW, a schedule, dropout, a random generator and
 batch normalization.
 
-    own_state_job.py FOLDER METHOD OPTIONS STEPS
+    own_state_job.py FOLDER STEPS
 
-OPTIONS are the method's, as JSON. Each process writes ISLAND.json, ISLAND.1.json and so on, with
-`steps` (the learning rate, loss and model digest after each step) and `model` (the final digest).
+It trains with DDP inside each island. The first process writes ISLAND.json, with `steps` (the
+learning rate, loss and model digest after each step) and `model` (the final digest).
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -56,52 +58,48 @@ def as_replicas(
         loss = (ddp(x) - x.sum(1, keepdim=True)).square().mean()
         loss.backward()
         optimizer.step()
-        history.append([ddp.step, float(loss), digest_of(model)])
+        history.append([ddp.step, float(loss.detach()), digest_of(model)])
     return history
 
 
-def main() -> None:
-    folder, method, options, steps = sys.argv[1], sys.argv[2], json.loads(sys.argv[3]), sys.argv[4]
-    island, size = os.environ["ATOLL_ISLAND"], int(os.environ.get("WORLD_SIZE", "1"))
-    rank = int(os.environ.get("RANK", "0"))
+def train(join: Callable[[], atoll.Session], island: str, method: str, options: dict, steps: int):
+    """Returns `steps` and `model`."""
+    rank = dist.get_rank() if dist.is_initialized() else 0
     torch.manual_seed(int(island[-1]) * 10 + rank)
     plain = nn.Sequential(
         nn.Linear(2, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 1)
     )
-    model: nn.Module = plain
-    if size > 1:
-        dist.init_process_group("gloo")
-        model = nn.parallel.DistributedDataParallel(plain)
+    model = nn.parallel.DistributedDataParallel(plain) if dist.is_initialized() else plain
     inner = torch.optim.AdamW(plain.parameters(), lr=0.01)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(inner, T_max=100)
     noise = torch.Generator().manual_seed(rank)
     history = []
-    settings = {"metrics_port": -1, "probe": False, "checkpoint_every": 2}
-    with atoll.join(settings) as session:
+    with join() as session:
         if method == "FaultTolerantDDP":
-            history = as_replicas(session, plain, inner, int(steps))
-            (Path(folder) / f"{island}.json").write_text(
-                json.dumps({"steps": history, "model": digest_of(plain)})
-            )
-            return
+            return {"steps": as_replicas(session, plain, inner, steps), "model": digest_of(plain)}
         keep = {"schedule": schedule, "noise": noise}
         outer = getattr(atoll, method)(
             session, plain, inner, sync_every=EVERY, keep=keep, **options
         )
-        rounds = int(steps) // EVERY
-        for x, y in session.batches(Noisy(noise), batch_size=8, rounds=rounds):
+        for x, y in session.batches(Noisy(noise), batch_size=8, rounds=steps // EVERY):
             loss = (model(x) - y).square().mean()
             loss.backward()
             inner.step()
             schedule.step()
             inner.zero_grad()
             outer.step(loss)
-            history.append([schedule.get_last_lr()[0], float(loss), digest_of(plain)])
-    name = f"{island}.{rank}" if rank else island
-    result = {"steps": history, "model": digest_of(plain)}
-    (Path(folder) / f"{name}.json").write_text(json.dumps(result))
-    if size > 1:
-        dist.destroy_process_group()
+            history.append([schedule.get_last_lr()[0], float(loss.detach()), digest_of(plain)])
+    return {"steps": history, "model": digest_of(plain)}
+
+
+def main() -> None:
+    folder, steps, island = Path(sys.argv[1]), int(sys.argv[2]), os.environ["ATOLL_ISLAND"]
+    dist.init_process_group("gloo")
+    join = partial(atoll.join, {"metrics_port": -1, "probe": False, "checkpoint_every": 2})
+    result = train(join, island, "DiLoCo", {}, steps)
+    if dist.get_rank() == 0:
+        (folder / f"{island}.json").write_text(json.dumps(result))
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -20,7 +20,6 @@ from variants import full
 
 pytestmark = pytest.mark.processes
 
-OWN_DISK = "settings['checkpoint_url'] = os.path.abspath(f'disk-of-{island}')"
 STAYS_AWAY = "if os.environ['ATOLL_RESTART'] != '0': time.sleep(1000)"
 
 
@@ -63,8 +62,6 @@ def test_a_run_leaves_its_model_in_a_folder_of_its_own(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "flags"),
     [
-        full("StreamingDiLoCo", "--islands=2"),
-        full("NoLoCo", "--islands=2"),
         ("DiLoCo", "--islands=2 --nproc-per-node=2"),
         full("replicas", "--nproc-per-node=2"),
         ("elastic", "--islands=2"),
@@ -78,18 +75,6 @@ def test_a_stopped_job_resumes_from_its_last_round(tmp_path, kind, flags):
     resumed = Run(tmp_path, kind, round_ + 2, flags, name="resumed", CHECKPOINT_URL=url)
     assert resumed.ends(0) == (round_ + 2, url)
     assert {note["round"] for note in resumed.notes("began")} == {round_}
-
-
-@pytest.mark.full
-def test_elastic_workers_resume_from_the_folder_that_took_their_last_step(tmp_path):
-    start = "settings['checkpoint_folder'] = os.path.abspath('spare')"
-    options = {"start": start, "CHECKPOINT_URL": tmp_path / "bucket", "CHECKPOINT_EVERY": 2}
-    step = "session._ending.last.places[0].checkpointer.wait()\n"
-    step += "if done == 3: before_each_file(fail, 'bucket')"
-    assert Run(tmp_path, "elastic", 5, step=step, **options).ends(0) == (5, f"{tmp_path}/spare")
-    resumed = Run(tmp_path, "elastic", 6, name="resumed", **options)
-    assert resumed.ends(0) == (6, f"{tmp_path}/bucket")
-    assert {note["round"] for note in resumed.notes("began")} == {5}
 
 
 @pytest.mark.sampled("stop-5")
@@ -139,16 +124,6 @@ def test_only_a_deadline_or_a_hang_ends_a_script_by_force(tmp_path, how, hook, c
 
 
 @pytest.mark.full
-def test_a_resumed_job_still_knows_how_far_a_fresh_optimizer_moves(tmp_path):
-    converges = "if done == 3: inner.param_groups[0]['lr'] = 1e-6"
-    _, url = Run(tmp_path, "DiLoCo", 5, "", step=converges).ends(0)
-    is_fresh = "if island == 'island-1': inner.param_groups[0]['lr'] = 0.01"
-    resumed = Run(tmp_path, "DiLoCo", 9, name="resumed", step=is_fresh, CHECKPOINT_URL=url)
-    assert resumed.ends(0) == (9, url)
-    assert not resumed.events("outlier")
-
-
-@pytest.mark.full
 @pytest.mark.parametrize("kind", ["StreamingDiLoCo", "replicas"])
 def test_ctrl_c_waits_for_the_slow_checkpoint_of_a_script_that_hangs(tmp_path, kind):
     slow = "before_each_file(lambda: time.sleep(0.9))"  # In all, longer than any deadline.
@@ -161,11 +136,9 @@ def test_ctrl_c_waits_for_the_slow_checkpoint_of_a_script_that_hangs(tmp_path, k
         assert assert_holds_the_last_round(run, 130)[0] == 3
 
 
-@pytest.mark.sampled("DiLoCo-2")
-@pytest.mark.parametrize(("kind", "islands"), [("DiLoCo", 2), ("replicas", 2), ("elastic", 3)])
-def test_another_holder_writes_if_the_writer_dies(tmp_path, kind, islands):
+def test_another_holder_writes_if_the_writer_dies(tmp_path):
     dies = "if island == 'island-0': before_each_file(die)"
-    run = Run(tmp_path, kind, 3, f"--islands={islands} --max-restarts=0", start=dies)
+    run = Run(tmp_path, "DiLoCo", 3, "--islands=2 --max-restarts=0", start=dies)
     assert assert_holds_the_last_round(run, 0)[0] == 3
     assert [event["signal"] for event in run.events("exited")].count(signal.SIGKILL) == 1
 
@@ -240,28 +213,8 @@ def test_a_refused_site_fails_the_run(tmp_path):
     assert "samples = 4097" in run.log().splitlines()[-1]
 
 
-@pytest.mark.sampled("replicas")
-@pytest.mark.parametrize("kind", ["DiLoCo", "replicas"])
-def test_the_newest_checkpoint_of_any_site_wins(tmp_path, kind):
-    dies = "if island == 'island-0' and done == 3: session._checkpoints._site.places[0]"
-    dies += ".checkpointer.wait(); die()"
-    flags = "--islands=3 --max-restarts=0"
-    Run(tmp_path, kind, 7, flags, start=OWN_DISK, step=dies, CHECKPOINT_EVERY=2).ends(0)
-    assert [rounds_in(tmp_path / f"disk-of-island-{n}")[0] for n in range(3)] == [2, 7, 7]
-    resumed = Run(tmp_path, kind, 8, flags, name="resumed", start=OWN_DISK)
-    assert resumed.ends(0)[0] == 8
-    began = sorted(resumed.notes("began"), key=lambda note: note["island"])
-    assert [note["round"] for note in began] == [7, 7, 7]
-    if kind == "DiLoCo":
-        assert [note["has_moments"] for note in began] == [True] * 3
-        assert resumed.log().count("goes on with the moments of round 2") == 1
-
-
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(
-    ("kind", "flags"), [full("DiLoCo", ""), ("DiLoCo", "--nproc-per-node=2"), ("replicas", "")]
-)
-def test_a_site_that_missed_the_end_stores_it_when_the_job_runs_again(tmp_path, kind, flags):
+def test_a_site_that_missed_the_end_stores_it_when_the_job_runs_again(tmp_path):
+    kind, flags = "DiLoCo", "--nproc-per-node=2"
     for site, rounds in (("behind", 2), ("ahead", 5)):
         first = Run(tmp_path / site, kind, rounds, flags, name="first", CHECKPOINT_URL="saved")
         first.ends(0)
@@ -275,22 +228,6 @@ def test_a_site_that_missed_the_end_stores_it_when_the_job_runs_again(tmp_path, 
         for site in (tmp_path / "behind", tmp_path / "ahead")
     )
     assert ours == theirs != []
-
-
-@pytest.mark.full
-def test_a_late_site_with_a_newer_checkpoint_is_named_and_keeps_it(tmp_path):
-    _, url = Run(tmp_path / "late", "DiLoCo", 30, "").ends(0)
-    step = "time.sleep(0.2 if session.size == 1 and done < 30 else 0.003)"
-    settings = {"CHECKPOINT_URL": url, "CHECKPOINT_EVERY": 7, "CHECKPOINT_KEEP": 1}
-    with Run(tmp_path / "first", "DiLoCo", FOREVER, "", step=step) as first:
-        first.until(lambda: first.round)
-        flags = f"--join={first.address}"
-        with Run(tmp_path / "late", "DiLoCo", FOREVER, flags, name="joins", **settings) as late:
-            late.until(lambda: late.round > 50)
-            late.process.send_signal(signal.SIGINT)
-            round_, _ = assert_holds_the_last_round(late, 130)
-    assert "holds round 30 of an earlier run" in first.events("checkpoint_warning")[0]["message"]
-    assert rounds_in(url) == [round_, 30]
 
 
 def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import own_state_job
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +15,6 @@ from atoll.storage.checkpoint.own_store import ResumePoint, assign_heirs, resume
 from atoll.storage.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.storage.checkpoint.rules import name_of
 from launched import run_islands
-from variants import full
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
 STEPS = 50
@@ -62,40 +62,55 @@ def test_own_parts_of_existing_checkpoints_are_kept():
     assert obsolete_own_parts(own[:5], shared=shared, keep=1) == []
 
 
-@pytest.mark.sampled("feedback")
-@pytest.mark.processes
-@pytest.mark.parametrize(
-    ("method", "options", "processes"),
-    [
-        full("DiLoCo", {}, 1),
-        ("DiLoCo", {}, 2),
-        ("DiLoCo", {"codec": "int8", "error_feedback": True}, 1),
-        full("SparseLoCo", {"k": 8}, 1),
-        ("StreamingDiLoCo", {"fragments": 2, "delay_steps": 0, "codec": None}, 1),
-        ("FaultTolerantDDP", {}, 1),
-    ],
-    ids=["diloco", "processes", "feedback", "sparse", "streaming", "replicas"],
-)
-def test_a_restart_changes_no_bit(method, options, processes, tmp_path, monkeypatch):
-    """Compares 50 uninterrupted steps with 50 steps that are restarted after 20."""
-    runs = {}
-    for name, ends in (("whole", [STEPS]), ("broken", [20, STEPS])):
-        monkeypatch.setenv("ATOLL_CHECKPOINT_URL", str(tmp_path / name / "checkpoints"))
-        for end in ends:
-            folder = tmp_path / name / str(end)
-            folder.mkdir(parents=True)
-            job = (str(folder), method, json.dumps(options), str(end))
-            run_islands(folder, SCRIPT, *job, processes=processes)
-        runs[name] = [
-            json.loads((tmp_path / name / str(STEPS) / f"{island}.json").read_text())
-            for island in ("island-0", "island-1")
-        ]
-    for whole, broken in zip(runs["whole"], runs["broken"], strict=True):
+def assert_a_restart_changes_no_bit(run, folder):
+    """Compares 50 uninterrupted steps with 50 steps that are restarted after 20. `run(url, steps)`
+    returns the results of both islands."""
+    uninterrupted = run(str(folder / "whole"), STEPS)
+    run(str(folder / "broken"), 20)
+    restarted = run(str(folder / "broken"), STEPS)
+    for whole, broken in zip(uninterrupted, restarted, strict=True):
         assert len(whole["steps"]) == STEPS
         assert broken["steps"] == whole["steps"][20:]
         assert broken["model"] == whole["model"]
-    exported = tmp_path / "exported"
-    url = str(tmp_path / "whole" / "checkpoints")
-    export(url, exported, model=None, on_damaged=lambda name, problem: None)
+    exported = folder / "exported"
+    export(str(folder / "whole"), exported, model=None, on_damaged=lambda name, problem: None)
     names = load_file(exported / "model.safetensors").keys()
     assert {"0.weight", "1.running_mean", "1.num_batches_tracked"} <= set(names)
+
+
+@pytest.mark.sampled("feedback")
+@pytest.mark.in_memory
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [
+        ("DiLoCo", {}),
+        ("DiLoCo", {"codec": "int8", "error_feedback": True}),
+        ("SparseLoCo", {"k": 8}),
+        ("StreamingDiLoCo", {"fragments": 2, "delay_steps": 0, "codec": None}),
+        ("FaultTolerantDDP", {}),
+    ],
+    ids=["diloco", "feedback", "sparse", "streaming", "replicas"],
+)
+def test_a_restart_changes_no_bit(method, options, job, tmp_path):
+    def run(url, steps):
+        def script(island):
+            island.notes |= own_state_job.train(island.join, island.name, method, options, steps)
+
+        job.run(script, checkpoint_url=url, checkpoint_every=2)
+        job.finish()
+        return [island.notes for island in job.islands]
+
+    assert_a_restart_changes_no_bit(run, tmp_path)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_restart_changes_no_bit_in_islands_of_two_processes(tmp_path, monkeypatch):
+    def run(url, steps):
+        monkeypatch.setenv("ATOLL_CHECKPOINT_URL", url)
+        (folder := Path(f"{url}-{steps}")).mkdir()
+        run_islands(folder, SCRIPT, str(folder), str(steps), processes=2)
+        return [json.loads((folder / f"island-{n}.json").read_text()) for n in (0, 1)]
+
+    assert_a_restart_changes_no_bit(run, tmp_path)

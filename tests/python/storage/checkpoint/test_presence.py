@@ -1,7 +1,6 @@
 """A second job is kept away from a location, and one that has died keeps nobody away."""
 
 import contextlib
-import threading
 
 import pytest
 import torch
@@ -10,7 +9,7 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.storage.checkpoint import presence
 from atoll.storage.checkpoint.storage import open_storage
-from scripts_in_threads import net, run_islands
+from scripts_in_threads import net
 
 
 def train(session, steps, on_step=lambda: None):
@@ -21,27 +20,33 @@ def train(session, steps, on_step=lambda: None):
     return outer.steps_taken
 
 
-@pytest.mark.processes
+@pytest.mark.in_memory
 @pytest.mark.parametrize("place", ["folder", "bucket"])
-def test_a_second_job_is_refused_while_the_first_runs(tmp_path, monkeypatch, place):
-    monkeypatch.setattr(presence, "_REMOTE_BEAT_S", 1.0)
-    url = str(tmp_path) if place == "folder" else f"memory://bucket/{tmp_path.name}"
+def test_a_second_job_is_refused_while_the_first_runs(job, tmp_path, place):
+    url = str(tmp_path / "run") if place == "folder" else f"memory://bucket/{tmp_path.name}"
     (root := open_storage(url)).put_mark(".bucket", b"")
-    second, marks, is_tried = [], [], threading.Lock()
+    other, marks = job.add_coordinator(), []
+
+    def train_second():
+        with atoll.join(other | {"island": "z", "checkpoint_url": url}) as session:
+            return train(session, 8)
 
     def start_second():
-        if is_tried.acquire(blocking=False):
-            marks.extend(one for one in root.folders() if one.startswith(presence.PREFIX))
-            second.extend(
-                run_islands(lambda one: train(one, 8), "z", checkpoint_url=url)[0].values()
-            )
+        marks.extend(one for one in root.folders() if one.startswith(presence.PREFIX))
+        assert marks, "the job is marked before its first step"
+        with pytest.raises(ConfigError, match="another job is running"):
+            train_second()
 
-    first, _ = run_islands(lambda one: train(one, 4, start_second), checkpoint_url=url)
-    assert first == {"a": 4, "b": 4}
-    assert marks, "the job is marked before its first step"
-    assert isinstance(second[0], ConfigError)
-    assert "another job is running" in str(second[0])
-    assert run_islands(lambda one: train(one, 8), "z", checkpoint_url=url)[0] == {"z": 4}
+    def train_first(island):
+        with island.join() as session:
+            island.done = train(session, 4, lambda: marks or start_second())
+
+    job.run(train_first, checkpoint_url=url)
+    job.finish()
+    assert [island.done for island in job.islands] == [4, 4]
+    assert marks
+    other = job.add_coordinator()
+    assert train_second() == 4
 
 
 @pytest.mark.parametrize(("is_here", "waits"), [(True, 0), (False, 4)])

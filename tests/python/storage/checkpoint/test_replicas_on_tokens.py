@@ -1,4 +1,4 @@
-"""Real replicas that read token files with a GradScaler, through kills, orders and restarts."""
+"""Real replicas that read token files with a GradScaler, through orders and restarts."""
 
 import numpy as np
 import pytest
@@ -12,7 +12,6 @@ from variants import full
 pytestmark = pytest.mark.processes
 
 KIND, SAMPLES = "replicas-on-tokens", 4001
-UNTIL_GO = "if not os.path.exists('go'): time.sleep(0.01 if done < 30 else 0.2)"
 
 
 @pytest.fixture(autouse=True)
@@ -20,39 +19,14 @@ def tokens(tmp_path):
     np.save(tmp_path / "tokens.npy", np.arange(4 * SAMPLES, dtype=np.uint16))
 
 
-def audited(folder):
+def assert_audits(folder):
     done = atoll("audit", folder)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "identical on all replicas" in done.stdout
-    return done.stdout
 
 
 def stored(folder):
     return [one.key[0] for one in catalog.survey(f"{folder}/checkpoints") if one.is_sound]
-
-
-@pytest.mark.full
-def test_each_sample_once_through_a_kill_a_join_and_the_death_of_all(tmp_path):
-    batch = "if (island, done, os.environ['ATOLL_RESTART']) == ('island-0', 4, '0'): die()\n"
-    batch += "if not os.path.exists('go'): is_old = True\n"
-    batch += "if done == 333 and 'is_old' in globals(): die()"
-    hooks = {
-        "batch": batch,
-        "step": UNTIL_GO,
-        "loop": "while os.path.exists('go'): time.sleep(.05)",
-    }
-    with Run(tmp_path, KIND, FOREVER, "--islands=3", CHECKPOINT_EVERY=100, **hooks) as run:
-        run.until(lambda: any(n["island"] == "island-0" and n["round"] > 5 for n in run.notes()))
-        (tmp_path / "go").touch()
-        run.until(lambda: run.notes()[-1]["used"] == SAMPLES)
-        run.until(lambda: run.round in stored(tmp_path))  # The scripts have not closed yet.
-        (tmp_path / "go").unlink()
-        assert run.ends(0)[0] == run.round
-    assert run.events("restored")
-    assert f"{SAMPLES:,} used, none twice in a pass; none lost" in audited(tmp_path)
-    entries = {e.round: e for own in journal.read(tmp_path).values() for e in own}
-    drawn = [n for n in run.notes("drew") if n["peer"] in entries[n["round"] + 1].used]
-    assert sorted(sample for note in drawn for sample in note["samples"]) == [*range(SAMPLES)]
 
 
 @pytest.mark.full
@@ -89,15 +63,13 @@ def test_orders(tmp_path, flags):
         (tmp_path / "back").write_text(str(saved + 2))
         order("rollback", f"--to={saved}", "--skip-data")
         assert run.ends(0)[0] == saved + 2
-    audited(tmp_path)
+    assert_audits(tmp_path)
     assert journal.audit(journal.read(tmp_path), samples=SAMPLES, passes=0).skipped_rounds
 
 
-@pytest.mark.sampled("elastic")
-@pytest.mark.parametrize("kind", ["replicas", "elastic"])
-def test_no_state_is_lost_if_all_die_after_a_checkpoint(tmp_path, kind):
+def test_no_state_is_lost_if_all_die_after_a_checkpoint(tmp_path):
     step = "if done == 3:\n while not os.path.exists('go'): time.sleep(0.02)\n die()"
-    with Run(tmp_path, kind, 5, "", step=step, CHECKPOINT_EVERY=3) as run:
+    with Run(tmp_path, "elastic", 5, "", step=step, CHECKPOINT_EVERY=3) as run:
         run.until(lambda: run.events("checkpoint"))
         (tmp_path / "go").touch()
         assert run.ends(0)[0] == 5

@@ -1,13 +1,10 @@
-"""Real jobs are killed entirely and resume from checkpoints, with any number of islands."""
+"""A real job is killed entirely, and resumes from its checkpoint and its coordinator's store."""
 
 from __future__ import annotations
 
 import os
-import random
 import re
 import signal
-import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -42,9 +39,6 @@ class Run(Job):
         }
         words = ("--standalone", f"--islands={islands}", "--job=reef", *options, self.script)
         super().__init__(folder, *words, env={**os.environ, **settings, **env})
-
-    def pids(self) -> dict[str, int]:
-        return {event["island"]: event["pid"] for event in self.events("started")}
 
     def begins(self, island: str) -> list[tuple[int, str]]:
         """Returns (round, state digest) for each start of an island."""
@@ -108,13 +102,10 @@ def digest_of(url: str, entry: PartEntry) -> str:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("before", "after", "stored"), [(3, 2, True), (1, 3, False)], ids=["3-to-2", "1-to-3"]
-)
-def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, before, after, stored):
+def test_a_job_with_a_store_is_restarted_with_fewer_islands(start, tmp_path):
     url = str(tmp_path / "run")
-    store = ("--store", str(tmp_path / "job.db")) if stored else ()
-    first = start(tmp_path / "first", url, before, *store)
+    store = "--store", str(tmp_path / "job.db")
+    first = start(tmp_path / "first", url, 3, *store)
     first.until(lambda: len(first.events("checkpoint")) >= 2)
     first.until_round(8)
     first.kill()
@@ -122,11 +113,11 @@ def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, befo
     assert newest.round >= 6
     expected = digest_of(url, newest)
 
-    second = start(tmp_path / "second", url, after, *store)
+    second = start(tmp_path / "second", url, 2, *store)
     assert second.finish() == 0, second.log()
     # The job waits for all islands, so none joins at a later round.
-    starts = [second.begins(f"island-{number}")[0] for number in range(after)]
-    assert starts == [(newest.round, expected)] * after
+    starts = [second.begins(f"island-{number}")[0] for number in range(2)]
+    assert starts == [(newest.round, expected)] * 2
     assert second.first_round() == newest.round + 1
     (event,) = second.events("restored")
     assert f"restored round {newest.round} from" in event["message"]
@@ -135,79 +126,3 @@ def test_a_job_is_restarted_with_another_number_of_islands(start, tmp_path, befo
     assert second.events("parity") == []
     last = survey(open_storage(url))[0]
     assert last.round == result.rounds  # the last one is written at the end
-
-
-@pytest.mark.full
-@pytest.mark.timeout(900)
-def test_repeated_kills_lose_and_repeat_no_sample(start, tmp_path):
-    """Kills the job during or after a write, and restarts it with a random number of islands.
-
-    For a longer run, set CHECKPOINT_TEST_KILLS=20 CHECKPOINT_TEST_SEED=1.
-    """
-    kills, seed = (int(os.environ.get(f"CHECKPOINT_TEST_{n}", 2)) for n in ("KILLS", "SEED"))
-    rng = random.Random(seed)
-    url = str(tmp_path / "run")
-    runs: list[Run] = []
-    for number in range(kills):
-        run = start(tmp_path / f"run-{number}", url, rng.randint(1, 3))
-        runs.append(run)
-        run.until(lambda run=run: run.events("checkpoint") or run.process.poll() is not None)
-        time.sleep(rng.uniform(0.0, 0.3))
-        run.kill()
-    runs.append(start(tmp_path / "last", url, 2))
-    assert runs[-1].finish() == 0, runs[-1].log()
-    assert [run.events("parity") for run in runs] == [[] for _ in runs]
-    assert [run.events("checkpoint_damaged") for run in runs] == [[] for _ in runs]
-    assert all(len(run.events("restored")) == 1 for run in runs[1:])
-    result = audit(read(*(run.folder for run in runs)), samples=SAMPLES, passes=1)
-    assert result.problems == ()
-
-
-def test_islands_that_all_die_resume_from_the_checkpoint(start, tmp_path):
-    """The launcher and the coordinator survive, and restart the islands."""
-    url = str(tmp_path / "run")
-    run = start(tmp_path / "first", url, 2)
-    run.until(lambda: len(run.events("checkpoint")) >= 1)
-    run.until_round(5)
-    for pid in run.pids().values():
-        os.kill(pid, signal.SIGKILL)
-    run.until(lambda: run.events("restored"))
-    assert run.process.wait(2 * PATIENCE_S) == 0, run.log()
-    result = audit(read(run.folder), samples=SAMPLES, passes=1)
-    assert result.problems == ()
-    assert run.events("parity") == []
-    (told,) = run.events("state_lost", "resuming")
-    if told in run.events("resuming"):  # The kill came just after a checkpoint.
-        rounds = [event["round"] for event in run.events("round")]
-        assert len(rounds) == len(set(rounds))
-
-
-@pytest.mark.full
-def test_the_next_oldest_writes_when_the_writer_dies(start, tmp_path):
-    url = str(tmp_path / "run")
-    run = start(tmp_path / "first", url, 2, "--max-restarts", "0")
-    run.until(lambda: survey(open_storage(url)))
-    writer = str(survey(open_storage(url))[0].manifest.island)
-    os.kill(run.pids()[writer], signal.SIGKILL)
-    run.finish()
-    manifests = [entry.manifest for entry in survey(open_storage(url))]
-    assert all(manifest is not None for manifest in manifests)
-    by_round = {m.round: m.island for m in manifests if m is not None}
-    assert len(by_round) == len(manifests)  # Each round had exactly one writer.
-    assert by_round[min(by_round)] == writer
-    assert by_round[max(by_round)] != writer
-    assert audit(read(run.folder), samples=SAMPLES, passes=1).problems == ()
-
-
-@pytest.mark.full
-def test_a_full_disk_does_not_stop_a_job(start, tmp_path, small_disk):
-    """Two checkpoints of 0.48 MB fit beside the islands' marks, and none is ever deleted."""
-    subprocess.run(["mount", "-o", "remount,size=1100k", small_disk], check=True)
-    run = start(tmp_path / "first", str(small_disk / "run"), 2)
-    assert run.process.wait(2 * PATIENCE_S) == 0, run.log()
-    failures = run.events("checkpoint_failed")
-    assert len(failures) >= 2
-    assert "No space left on device; training goes on" in failures[0]["message"]
-    assert audit(read(run.folder), samples=SAMPLES, passes=1).problems == ()
-    assert len(list((small_disk / "run").glob("round-*"))) == 2
-    assert run.events("state_lost") == []

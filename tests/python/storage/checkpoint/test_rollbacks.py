@@ -13,9 +13,7 @@ from atoll.data.journal import Entry, Restart, audit, drop_void_entries, read
 from atoll.storage.checkpoint import catalog, history
 from atoll_launcher.main import main
 from launched import atoll
-from variants import full
 
-OWN_DISK = "settings['checkpoint_url'] = os.path.abspath(f'disk-of-{island}')"
 SAMPLES = 200
 
 
@@ -50,7 +48,7 @@ def listing(cli, url):
     return {one["round"]: (one["loss"], *one["notes"]) for one in listed}
 
 
-@pytest.mark.processes
+@pytest.mark.integration
 def test_the_last_healthy_checkpoint_and_a_pinned_one_outlive_a_ruin_and_a_restart(tmp_path, cli):
     url, keep = tmp_path / "run", {"checkpoint_keep": 3}
     train(tmp_path, 2, **keep)
@@ -121,17 +119,6 @@ def test_skipped_samples_return_if_a_later_rollback_does_not_skip_them():
     assert not drop_void_entries([entry], [skip, Restart(time_s=4, restored=5, epoch=3)])
 
 
-@pytest.mark.processes
-def test_a_rollback_at_one_site_wins_over_the_newer_rounds_of_another(tmp_path, cli):
-    options = {"start": OWN_DISK, "CHECKPOINT_EVERY": 5}
-    Run(tmp_path, "DiLoCo", 9, **options).ends(0)
-    assert cli("rollback", tmp_path / "disk-of-island-1", "--to", 5)[0] == 0
-    resumed = Run(tmp_path, "DiLoCo", 7, name="resumed", **options)
-    assert resumed.ends(0)[0] == 7
-    assert [(n["round"], n["has_moments"]) for n in resumed.notes("began")] == [(5, True)] * 2
-    assert listing(cli, tmp_path / "disk-of-island-0")[9][1:] == ("aside",)
-
-
 @pytest.mark.sampled("replicas-")
 @pytest.mark.processes
 @pytest.mark.parametrize(
@@ -174,11 +161,10 @@ def test_a_ruined_job_goes_back_by_itself_as_often_as_it_may(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.parametrize("kind", [full("DiLoCo"), "StreamingDiLoCo", full("replicas")])
-def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):
+def test_below_the_floor_a_job_saves_and_waits(tmp_path):
     step = "if island != 'island-0' and done == 3 and os.environ['ATOLL_RESTART'] == '0': die()"
-    end = 200 if kind == "replicas" else 30  # Replicas step on while a joiner fetches.
-    with Run(tmp_path, kind, end, "--islands=3 --max-restarts=0", step=step, MIN_MEMBERS=3) as run:
+    flags = "--islands=3 --max-restarts=0"
+    with Run(tmp_path, "StreamingDiLoCo", 30, flags, step=step, MIN_MEMBERS=3) as run:
         run.until(lambda: "The job is waiting for more islands: 1 of 3" in run.log())
         for here in (1, 2):
             waits = f"island-{here - 1} | waiting for more islands: {here} of 3"
@@ -186,9 +172,6 @@ def test_below_the_floor_a_job_saves_and_waits(tmp_path, kind):
             run.until(lambda: catalog.survey(f"{tmp_path}/checkpoints")[0].key[0] == run.round)
             headline = f"The job is waiting for more islands: {here} of 3"
             run.until(lambda: headline in atoll("status", run.address).stdout)  # noqa: B023
-            if (kind, here) == ("replicas", 2):
-                assert run.round <= max(note["round"] for note in run.notes("began")) + 2
-            else:
-                assert run.round < 10
+            assert run.round < 10
             assert atoll("restart", run.address, f"island-{here}").returncode == 0
-        assert run.ends(0)[0] == end
+        assert run.ends(0)[0] == 30

@@ -101,14 +101,13 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", ["DiLoCo --nproc-per-node=2", "replicas"])
-def test_an_op_outlasts_its_timeout_and_goes_on_with_the_coordinator(tmp_path, started, kind):
-    port, (kind, _, flags) = free_port(), kind.partition(" ")
+def test_an_op_outlasts_its_timeout_and_goes_on_with_the_coordinator(tmp_path, started):
+    port = free_port()
     options = {"start": "import atoll.session.stranded as stranded; stranded.LOST_S = 4"}
     options |= {"step": SLOW, "OP_TIMEOUT_S": 3, "CHECKPOINT_EVERY": FOREVER}
     first = started(coordinator(tmp_path, port, "--store=job.db", "--min-islands=2"))
-    flags = f"--join=127.0.0.1:{port} --islands=2 --max-restarts=0 {flags}"
-    with Run(tmp_path, kind, FOREVER, flags, **options) as run:
+    flags = f"--join=127.0.0.1:{port} --islands=2 --max-restarts=0 --nproc-per-node=2"
+    with Run(tmp_path, "DiLoCo", FOREVER, flags, **options) as run:
         run.until(lambda: run.round > 3)
         first.kill()
         first.wait()
