@@ -109,7 +109,7 @@ class IslandEngine(Engine):
             link.sent_bytes, link.received_bytes = int(link.sent_bytes), int(link.received_bytes)
         return stats
 
-    def limit_rate(self, rate: float) -> None:
+    def limit_rate(self, rate: float, exempt=()) -> None:
         self.most_rate = rate
         self._network.share()
 

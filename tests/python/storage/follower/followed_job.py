@@ -13,7 +13,6 @@ import safetensors.torch
 import torch
 
 import atoll
-from atoll.storage.checkpoint.local import LocalDraft
 
 WIDTH = 192
 
@@ -34,38 +33,25 @@ def truth(folder, round_, training=1):
     return folder / "truth" / f"{training}-{round_}"
 
 
-def commit_unless_held(draft, manifest, commit=LocalDraft.commit):
-    """No checkpoint ends while the file `held` is in the working folder."""
-    while os.path.exists("held"):
-        time.sleep(0.02)
-    commit(draft, manifest)
-
-
 def train(options, training):
-    model = wrapped = build(training - 1).to(getattr(torch, options.dtype))
+    model = build(training - 1).to(getattr(torch, options.dtype))
     if options.sharded:
         from torch.distributed.fsdp import fully_shard
 
         fully_shard(model)
     inner = torch.optim.AdamW(model.parameters(), lr=3e-3)
     session = atoll.join()
-    if options.method == "replicas":
-        wrapped = atoll.FaultTolerantDDP(session, model)
-        inner = atoll.FaultTolerantOptimizer(wrapped, inner)
-    elif options.method == "auto":
+    if options.method == "auto":
         outer = atoll.Auto(session, model, inner, sync_every=4, fragments=2, codec="int4")
     else:
         outer = atoll.DiLoCo(session, model, inner, sync_every=2, codec="int4")
     x = torch.randn(4096, 16, generator=torch.Generator().manual_seed(0))
     data = torch.utils.data.TensorDataset(x.to(next(model.parameters()).dtype), x[:, :1].sin())
     for x, y in session.batches(data, batch_size=8, rounds=options.rounds):
-        loss = (wrapped(x).float() - y).square().mean()
+        loss = (model(x).float() - y).square().mean()
         loss.backward()
         inner.step()
         inner.zero_grad()
-        if options.method == "replicas":
-            time.sleep(0.05)
-            continue
         outer.step(loss)
         if outer.just_synced and options.method == "diloco":
             path = truth(options.folder, outer.round, training)
@@ -90,7 +76,6 @@ if __name__ == "__main__":
     parser.add_argument("--method", default="diloco")
     parser.add_argument("--sharded", action="store_true")
     given = parser.parse_args()
-    LocalDraft.commit = commit_unless_held
     if given.sharded:
         torch.distributed.init_process_group("gloo")
     for number in range(given.trainings):

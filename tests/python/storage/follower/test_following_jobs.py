@@ -7,7 +7,6 @@ import re
 import shutil
 import signal
 import subprocess
-import threading
 from pathlib import Path
 
 import followed_job
@@ -33,8 +32,8 @@ pytestmark = pytest.mark.processes
 SCRIPT = Path(followed_job.__file__)
 
 
-def start(folder, *launcher, script=(), allowed=1, **options):
-    allow(folder, allowed)
+def start(folder, *launcher, script=(), **options):
+    allow(folder, 1)
     words = ["--standalone", *launcher, SCRIPT, folder, *script]
     job = launched.Job(folder / "logs", *words, cwd=folder, **options)
     return job, job.until(lambda: job.events("listening"))[0]["address"]
@@ -236,58 +235,6 @@ def test_fragments_of_sharded_islands_are_followed_through_two_trainings(tmp_pat
     assert_has(follower.to, tmp_path / "out" / "model.safetensors")
 
 
-@pytest.mark.full
-def test_a_follower_gets_a_stopped_jobs_last_round_and_waits_for_its_resume(tmp_path):
-    env = os.environ | {"ATOLL_CHECKPOINT_URL": str(tmp_path / "stored")}
-    job, address = start(tmp_path, "--islands=1", env=env)
-    with Command(tmp_path, address, "--every", "1h") as follower:
-        with job:
-            follower.until_round(1)
-            allow(tmp_path, 3)
-            job.until_round(3)
-            (tmp_path / "held").touch()
-            assert launched.atoll("stop", address).returncode == 0
-            follower.until_round(3)  # It need not wait for the last checkpoint.
-            (tmp_path / "held").unlink()
-            job.process.wait(launched.DEADLINE_S)
-        words = ["--standalone", "--islands=1", "--listen", address, SCRIPT, tmp_path]
-        with launched.Job(tmp_path / "logs", *words, name="resumed", cwd=tmp_path, env=env) as job:
-            job.until(lambda: "follower" in launched.atoll("status", address).stdout)
-            until_published(tmp_path, address, 4)
-            allow(tmp_path, 10)
-            assert follower.process.wait(launched.DEADLINE_S) == 0, follower.log()
-    assert_has(follower.to, truth(tmp_path, 10))
-
-
-def until_published(folder, address, round_):
-    """An island hears of followers with a heartbeat, which a tiny job may not live to see."""
-    allow(folder, round_)
-    (folder / "awake").mkdir()
-    with Command(folder / "awake", address) as awake:
-        awake.until_round(round_)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("last", [3, 5])
-def test_a_resting_follower_does_not_keep_a_round_that_was_undone(tmp_path, last):
-    env = os.environ | {"ATOLL_CHECKPOINT_EVERY": "1", "ATOLL_CHECKPOINT_KEEP": "20"}
-    job, address = start(tmp_path, "--islands=1", env=env, allowed=5)
-    with job:
-        job.until_round(5)
-        with Command(tmp_path, address, "--every", "1h") as follower:
-            follower.until_round(5)
-            allow(tmp_path, last)
-            truth(tmp_path, last).unlink()
-            words = ["rollback", address, "--to", 1, "--skip-data"]
-            job.until(lambda: launched.atoll(*words).returncode == 0)
-            job.until(truth(tmp_path, last).exists)
-            until_published(tmp_path, address, last)
-            assert launched.atoll("stop", address).returncode == 0
-            launched.until(lambda: len(follower.versions()) > 1, "the last version")
-            follower.until_round(last)
-            assert_has(follower.to, truth(tmp_path, last))
-
-
 NAT = """table ip router {
     chain hidden { type nat hook postrouting priority 100; oifname "way" masquerade; }
     chain unasked { type filter hook forward priority 0; iifname "way" ct state new drop; }
@@ -330,26 +277,3 @@ def test_a_follower_behind_nat_dials_the_islands_or_their_relay(tmp_path, is_rel
                 assert follower.process.wait(launched.DEADLINE_S) == 0, follower.log()
     assert bool((status.get("host_relay") or {}).get("bytes")) == is_relayed
     assert_has(follower.to, truth(tmp_path, 10))
-
-
-@pytest.mark.full
-def test_on_a_slow_link_no_version_after_the_first_exceeds_the_averaged_updates(tmp_path):
-    job, address = start(tmp_path, "--islands=2", "--min-islands=2", "--max-rate=20mbit", allowed=3)
-    model, versions = followed_job.build(), []
-    with job:
-        job.until_round(3)
-        for version in atoll.follow(model, address, every=0):
-            assert_has(model.state_dict(), truth(tmp_path, version.round))
-            versions.append(version)
-            allow(tmp_path, version.round + 1)
-    assert [one.way for one in versions] == ["state", *["steps"] * 7]
-    numel = sum(one.numel() for one in model.parameters())
-    assert max(8 * one.nbytes / numel for one in versions[1:]) < 5  # int4, and the buffers
-
-
-@pytest.mark.full
-def test_a_job_without_rounds_says_that_it_cannot_be_followed(tmp_path):
-    job, address = start(tmp_path, "--islands=1", script=["--method=replicas", "--rounds=5000"])
-    with job, pytest.raises(errors.MisuseError, match="only a method with rounds"):
-        next(atoll.follow(followed_job.build(), address))
-    assert not [one for one in threading.enumerate() if one.name == "atoll-follow"]

@@ -1,4 +1,5 @@
-"""Publishers and a follower with real links and a real coordinator, but without training."""
+"""Publishers and a follower, without training. The tests of rates, broken links and certificates
+have real links and a real coordinator."""
 
 import copy
 import threading
@@ -13,6 +14,7 @@ import grpc
 import harness
 import pytest
 import torch
+from followed_host import FollowedJob
 from supplied import Member
 
 from atoll.control.pb import control_pb2 as pb
@@ -31,8 +33,7 @@ from atoll.storage.publisher.publisher import Publisher
 from atoll.storage.publisher.series import Series
 from atoll.system.config import session_settings
 from launched import DEADLINE_S, until
-
-pytestmark = pytest.mark.processes
+from ports import free_port
 
 
 class Process:
@@ -74,12 +75,9 @@ class Process:
 
 
 class Job:
-    def __init__(self, stack, identity=None):
-        self._stack = stack
+    def __init__(self, stack, coordinator):
+        self._stack, self.address = stack, f"127.0.0.1:{stack.enter_context(coordinator).port}"
         self._threads = stack.enter_context(ThreadPoolExecutor(1))
-        self.address = (
-            f"127.0.0.1:{stack.enter_context(harness.Coordinator(identity=identity)).port}"
-        )
 
     def process(self, island, **options):
         process = Process(self.address, island, **options)
@@ -114,12 +112,19 @@ def stack(monkeypatch):
         yield stack
 
 
+@pytest.fixture
+def job(stack, tmp_path):
+    """The whole test runs on the simulated host's clock."""
+    return Job(stack, FollowedJob(tmp_path))
+
+
 def assert_same(tensors, wanted):
     torch.testing.assert_close(tensors, wanted, rtol=0, atol=0)
 
 
+@pytest.mark.processes
 def test_a_broken_transfer_goes_on_from_what_has_arrived_and_from_another_member(stack):
-    job = Job(stack)
+    job = Job(stack, harness.Coordinator())
     first = job.process("a", width=1600, cap=4e6)  # 8.5 MB on the wire
     coming = job.next_of(follower := job.follower())
     until(lambda: first.sent_bytes > 3e6, "a part of the model")
@@ -132,9 +137,10 @@ def test_a_broken_transfer_goes_on_from_what_has_arrived_and_from_another_member
     assert second.sent_bytes < version.nbytes - 2e6
 
 
+@pytest.mark.in_memory
 @pytest.mark.parametrize("name", ["config.json", "note.txt"])
-def test_a_follower_hears_of_a_configuration_before_it_fetches(stack, name):
-    job, heard = Job(stack), []
+def test_a_follower_hears_of_a_configuration_before_it_fetches(job, name):
+    heard = []
     process = job.process("a", width=16)
     process.member.snapshot.groups["description"] = {name: torch.tensor([*b"{}"]).byte()}
     process.offer()
@@ -144,17 +150,19 @@ def test_a_follower_hears_of_a_configuration_before_it_fetches(stack, name):
     assert heard[:1] == [0] * (name == "config.json")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("capped", ["member", "follower"])
 def test_a_version_stays_within_a_cap(stack, capped):
-    job, began_s = Job(stack), time.monotonic()
+    job, began_s = Job(stack, harness.Coordinator()), time.monotonic()
     job.process("a", width=512, cap=1e6 * (capped == "member"))
     follower = job.follower(**({"max_rate": "1MB/s"} if capped == "follower" else {}))
     version, _ = job.next_of(follower).result(DEADLINE_S)
     assert version.nbytes - 0.3e6 < 1e6 * (time.monotonic() - began_s)
 
 
+@pytest.mark.processes
 def test_a_follower_yields_to_an_exchange(stack):
-    job = Job(stack)
+    job = Job(stack, harness.Coordinator())
     process = job.process("a", width=512, cap=2e6)
     process.traffic = 2e6
     coming = job.next_of(job.follower())
@@ -165,7 +173,8 @@ def test_a_follower_yields_to_an_exchange(stack):
     assert_same(coming.result(DEADLINE_S)[1], process.member.theta)
 
 
-def test_a_version_does_not_pay_for_an_exchange_before_its_offer(stack, monkeypatch):
+@pytest.mark.in_memory
+def test_a_version_does_not_pay_for_an_exchange_before_its_offer(job, monkeypatch):
     seen = []
 
     def rate(*, own, **_):
@@ -173,14 +182,13 @@ def test_a_version_does_not_pay_for_an_exchange_before_its_offer(stack, monkeypa
         return 0.0
 
     monkeypatch.setattr(serving, "rate_for_followers", rate)
-    job = Job(stack)
     job.process("a", width=8).traffic = 2e6
     job.next_of(job.follower()).result(DEADLINE_S)
     until(lambda: 0 in seen, "a rate that no earlier traffic has lowered")
 
 
-def test_shards_that_answer_with_different_rounds_agree_on_a_later_one(stack):
-    job = Job(stack)
+@pytest.mark.in_memory
+def test_shards_that_answer_with_different_rounds_agree_on_a_later_one(job):
     ahead, behind = (job.process("a", width=8, shard=n, shards=2) for n in (0, 1))
     ahead.commit()
     coming = job.next_of(job.follower())
@@ -210,8 +218,8 @@ def answer_to(follower):
     return next((one for one in publishers if one.offers or one.delay), None)
 
 
-def test_followers_that_start_again_and_again_leave_nothing_behind(stack, monkeypatch):
-    job = Job(stack)
+@pytest.mark.in_memory
+def test_followers_that_start_again_and_again_leave_nothing_behind(job, monkeypatch):
     process = job.process("a", width=8)
     for _ in range(3):
         follower = wishing(job, process)
@@ -223,8 +231,8 @@ def test_followers_that_start_again_and_again_leave_nothing_behind(stack, monkey
     until(lambda: not (parcels_of(process) or process.publisher.serving._series), "free memory")
 
 
-def test_followers_that_fetch_nothing_share_a_bounded_memory_in_turn(stack, monkeypatch):
-    job = Job(stack)
+@pytest.mark.in_memory
+def test_followers_that_fetch_nothing_share_a_bounded_memory_in_turn(job, monkeypatch):
     process = job.process("a", width=512)  # Three parcels exceed 8 bytes a parameter.
     for _ in range(4):
         last = wishing(job, process)
@@ -237,12 +245,12 @@ def test_followers_that_fetch_nothing_share_a_bounded_memory_in_turn(stack, monk
     until(lambda: answer_to(last) and answer_to(last).offers, "the last one's turn")
 
 
-def test_a_failure_while_packing_is_told_and_tried_again(stack, monkeypatch, caplog):
+@pytest.mark.in_memory
+def test_a_failure_while_packing_is_told_and_tried_again(job, monkeypatch, caplog):
     def fail(*_, **__):
         raise MemoryError
 
     monkeypatch.setattr(versions, "_NOTICE_S", 0.0)
-    job = Job(stack)
     process = job.process("a", width=8)
     with monkeypatch.context() as patch:
         patch.setattr(Series, "parcel", fail)
@@ -251,9 +259,8 @@ def test_a_failure_while_packing_is_told_and_tried_again(stack, monkeypatch, cap
     assert_same(coming.result(DEADLINE_S)[1], process.member.theta)
 
 
-def test_the_last_version_waits_for_a_follower_that_is_applying_another(stack, monkeypatch):
-    clock = SimpleNamespace(ahead_s=0.0, monotonic=lambda: time.monotonic() + clock.ahead_s)
-    monkeypatch.setattr(serving, "time", clock)
+@pytest.mark.in_memory
+def test_the_last_version_waits_for_a_follower_that_is_applying_another(job, stack, monkeypatch):
     take, is_taking, may_go_on = Part.take, threading.Event(), threading.Event()
 
     def slowly(*arguments):
@@ -262,25 +269,20 @@ def test_the_last_version_waits_for_a_follower_that_is_applying_another(stack, m
         return take(*arguments)
 
     monkeypatch.setattr(Part, "take", slowly)
-    job = Job(stack)
     stack.callback(may_go_on.set)
     process = job.process("a", width=8)
     coming = job.next_of(follower := job.follower())
     assert is_taking.wait(DEADLINE_S)
     process.commit()
     process.publisher.close(hands_over=True)
-    own = process.publisher.serving
-    until(lambda: 0 < own._ended_s < own._moved_s, "the publisher's first look after its end")
-    for step in (1, 2, 3):
-        clock.ahead_s = step * serving._QUIET_S / 2
-        until(lambda: own._ended_s < own._moved_s - clock.ahead_s, "the publisher's next look")
+    time.sleep(2 * serving._QUIET_S)
     may_go_on.set()
     assert coming.result(DEADLINE_S)[0].round == 1
     assert_same(job.next_of(follower).result(DEADLINE_S)[1], process.member.theta)
 
 
-def test_a_shard_sees_that_its_follower_is_still_fetching_from_another(stack):
-    job = Job(stack)
+@pytest.mark.in_memory
+def test_a_shard_sees_that_its_follower_is_still_fetching_from_another(job):
     quick = job.process("a", width=8, shard=0, shards=2)
     job.process("a", width=512, shard=1, shards=2, cap=1e6)
     coming = job.next_of(follower := job.follower())
@@ -289,6 +291,22 @@ def test_a_shard_sees_that_its_follower_is_still_fetching_from_another(stack):
     coming.result(DEADLINE_S)
 
 
+@pytest.mark.processes
+def test_a_follower_goes_on_with_the_next_coordinator_at_its_address(stack):
+    listen = f"127.0.0.1:{free_port()}"
+    with ExitStack() as earlier:
+        first = Job(earlier, harness.Coordinator(listen=listen))
+        first.process("a", width=8)
+        settings = session_settings({"coordinator": listen})
+        follower = stack.enter_context(Follower(settings, None, every_s=0, dtype=""))
+        assert first.next_of(follower).result(DEADLINE_S)[0].round == 1
+    until(lambda: not follower._link.is_connected, "the end of its call")
+    second = Job(stack, harness.Coordinator(listen=listen))
+    (process := second.process("a", width=8)).commit()
+    assert_same(second.next_of(follower).result(DEADLINE_S)[1], process.member.theta)
+
+
+@pytest.mark.processes
 def test_a_revoked_follower_gets_no_further_version(stack):
     now = datetime.now(UTC)
     authority = Authority.create(job="reef", days=1, now=now)
@@ -300,7 +318,7 @@ def test_a_revoked_follower_gets_no_further_version(stack):
         )
         return Identity(certificate=certificate, key=key, authorities=authority.pem)
 
-    job = Job(stack, identity("here", Role.COORDINATOR))
+    job = Job(stack, harness.Coordinator(identity=identity("here", Role.COORDINATOR)))
     process = job.process("palm", width=8, identity=identity("palm", Role.ISLAND))
     follower = job.follower(identity("judge", Role.FOLLOWER))
     assert job.next_of(follower).result(DEADLINE_S)[0].round == 1
