@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from allowed_rounds import train_as_allowed, weights_of
 from followed_host import FollowedJob
 from followed_job import build
 from safetensors.torch import load_file
-from simulated_scripts import FOREVER, Points, train
+from simulated_scripts import FOREVER, train
 
 import atoll
 from atoll import errors
@@ -26,29 +27,6 @@ def job(tmp_path):
     with FollowedJob(tmp_path) as job:
         job.allowed, job.truth = 1, {}
         yield job
-
-
-def train_as_allowed(island, rounds):
-    """Begins a round only if `job.allowed` is higher, and notes its weights in `job.truth`."""
-    model = build()
-    inner = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    with island.join() as session:
-        outer = atoll.DiLoCo(session, model, inner, sync_every=2, codec="int4")
-        for x in session.batches(Points(4096), batch_size=8, rounds=rounds):
-            (model(x.repeat(1, 4)) - x[:, :1].sin()).square().mean().backward()
-            inner.step()
-            inner.zero_grad()
-            outer.step()
-            if outer.just_synced:
-                island.job.truth[outer.round] = weights_of(model)
-            island.stepped(outer.round)
-            while island.job.allowed <= outer.round < rounds and not session.leaving:
-                session.check_alive()
-                time.sleep(0.05)
-
-
-def weights_of(model):
-    return {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
 
 def start_follower(job, **options):
