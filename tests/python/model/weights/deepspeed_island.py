@@ -50,6 +50,8 @@ class Plan:
     """It loses the coordinator instead."""
     returns_at: int = 0
     """Island 0 waits in this step for the other."""
+    overflows: list[list[int]] = field(default_factory=list)
+    """Which of its own steps overflow on each island, until it restarts. No others do."""
     save_steps: int = 0
     resumes: bool = False
     method: str = "Auto"
@@ -61,6 +63,8 @@ class Plan:
         config = on_cpus.config(self.stage, self.dtype, **offload)
         config |= {"train_micro_batch_size_per_gpu": BATCH, "zero_force_ds_cpu_optimizer": False}
         config["gradient_accumulation_steps"] = self.accumulate
+        if self.overflows:
+            config["fp16"]["initial_scale_power"] = 8
         if self.configured:
             config["optimizer"] = {"type": "AdamW", "params": {"lr": RATE, "torch_adam": True}}
             decay = {"warmup_max_lr": RATE, "warmup_num_steps": WARM_UP, "warmup_type": "linear"}
@@ -84,12 +88,13 @@ def schedule_of(optimizer, processes: int = 1):
     return transformers.get_linear_schedule_with_warmup(optimizer, *steps)
 
 
-def before_step(session, method, step: int) -> None:
+def before_step(session, method, step: int, *, has_overflowed: bool = False) -> None:
     write(
         "steps",
         step=step,
         rate=float(method.inner.param_groups[0]["lr"]) / RATE,
         restart=session.settings.restart,
+        has_overflowed=has_overflowed,
     )
     is_victim = int(bool(plan.returns_at)) == ISLAND and not (session.settings.restart or RANK)
     if is_victim and step >= plan.dies_at > 0 and plan.outage:
@@ -125,14 +130,16 @@ def plain() -> None:
     )[0]
     session = atoll.join()
     outer = getattr(atoll, plan.method)(session, engine, engine.optimizer, **plan.options)
-    for batch in session.batches(ROWS, batch_size=BATCH, steps=plan.steps):
-        before_step(session, outer, outer.position.steps)
-        engine.backward(loss := engine(**batch).loss)
+    overflows = plan.overflows[ISLAND] if plan.overflows and not session.settings.restart else []
+    for own, batch in enumerate(session.batches(ROWS, batch_size=BATCH, steps=plan.steps)):
+        before_step(session, outer, outer.position.steps, has_overflowed=own - 1 in overflows)
+        loss = engine(**batch).loss
+        engine.backward(loss * 2.0**30 if own in overflows else loss)
         engine.step()
         outer.step(loss)
     with outer.shared_weights():
         end(model)
-    write("ends", steps=engine.global_steps)
+    write("ends", steps=engine.global_steps, skipped=engine.skipped_steps)
     session.close()
 
 

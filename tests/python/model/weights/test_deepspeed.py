@@ -39,6 +39,7 @@ def check_parts(folder: Path, *cases: str, processes: int = 2) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     env = ENV | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": str(processes)}
+    env["TORCH_EXTENSIONS_DIR"] = str(folder)  # A killed build leaves its lock in the usual cache.
     words, log = [HERE / "zero_parts.py", *cases], folder / "log"
     started = [
         forked.start(words, log=log, env=env | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)))
@@ -166,11 +167,21 @@ def check_export(
 
 
 def assert_rates_follow(folder: Path, steps: int, *, after: int = 8) -> None:
+    """DeepSpeed does not move the schedule in a step that overflows. It then goes on from there,
+    until a merge moves it to the job's step."""
+    rates, behind = {}, set()
     for one in records(folder, "steps"):
-        if one["step"] > after:
+        island, is_checked = one["island"], one["step"] > after
+        moved, rates[island] = (rates.get(island, 0) - one["rate"]) * (steps - 4), one["rate"]
+        if one["has_overflowed"]:
+            assert moved == 0, one
+            behind |= {island} if is_checked else set()
+        elif is_checked and not (island in behind and moved == pytest.approx(1)):
+            behind.discard(island)
             assert abs(one["rate"] - (steps - one["step"]) / (steps - 4)) <= 0.06, one
 
 
+OVERFLOWS = {"overflows": [[0, 1], [0, 1, 8, 9]]}
 KILLS = {
     "trainer-3": {"library": "huggingface", "stage": 3},
     "trainer-2-configured": {"library": "huggingface", "configured": True, "accumulate": 2},
@@ -180,7 +191,7 @@ KILLS = {
     "lightning-2": {"library": "lightning", "accumulate": 2},
     "lightning-3-configured": {"library": "lightning", "stage": 3, "configured": True},
     "plain-0": {"stage": 0},
-    "plain-1-fp16-configured": {"stage": 1, "dtype": "fp16", "configured": True},
+    "plain-1-fp16-configured": {"stage": 1, "dtype": "fp16", "configured": True, **OVERFLOWS},
     "plain-2-strips": {"stage": 2, "offload": True, "options": {"fragments": 12}},
     "plain-3-quorum": {"stage": 3, "options": {"quorum": 1, "fragments": 2}},
     "plain-3-outage": {"stage": 3, "outage": True},
@@ -199,6 +210,8 @@ def test_a_killed_island_joins_again_and_the_export_is_the_jobs_model(folder, na
     assert len([*folder.glob("end-*.pt")]) == 4
     check_export(folder, lora="lora" in plan, library=plan.get("library", ""))
     assert_rates_follow(folder, 70)
+    if "overflows" in plan:  # The joiner has the count of the job, and so its loss scale.
+        assert [one["skipped"] for one in records(folder, "ends")] == [2, 2]
     if plan.get("library") == "huggingface":
         assert_has(load(folder, "saved-1", lora="lora" in plan), last_weights(folder))
 
