@@ -63,8 +63,17 @@ def full_parameters(trained: nn.Module) -> dict[str, Tensor]:
     return {name: parameter.full_tensor().detach().cpu() for name, parameter in parameters}
 
 
-def train_with_churn(folder: Path, island: str, die_at: int) -> None:
+def die_together(folder: Path, rank: int, size: int) -> None:
+    """A process that is still in a collective when another dies would abort, and not be killed."""
+    if DEVICE == "cuda":
+        torch.cuda.synchronize()
+    (folder / f"dies-{rank}").touch()
+    while len([*folder.glob("dies-*")]) < size:
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGKILL)
 
+
+def train_with_churn(folder: Path, island: str, die_at: int) -> None:
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = f"file://{folder / island}.store"
     dist.init_process_group(BACKEND, init_method=store, rank=rank, world_size=size)
@@ -79,7 +88,7 @@ def train_with_churn(folder: Path, island: str, die_at: int) -> None:
         has_lost_one = False
         while end is None or ddp.step < end:
             if ddp.step == die_at:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die_together(folder, rank, size)
             optimizer.zero_grad()
             batch = batch_of(ddp.step, ddp.slot).chunk(size)[rank]
             ddp(batch.to(DEVICE)).square().mean().backward()
