@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import itertools
 import os
@@ -138,8 +139,15 @@ def _rank(item: pytest.Item) -> int:
     return 1 if "full" in marks else 2 if marks & {"processes", "in_memory"} else 3
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """An island searches the heap for its schedule. That must not include all earlier tests."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_unconfigure() -> None:
-    gc.unfreeze()  # Triton would report frozen objects as leaks.
+    atexit.register(gc.unfreeze)  # Triton would report frozen objects as leaks.
 
 
 class Slowest:

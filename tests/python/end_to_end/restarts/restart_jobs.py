@@ -23,7 +23,6 @@ import builtins
 import json
 import logging
 import os
-import random
 import re
 import tempfile
 import time
@@ -36,7 +35,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
-import torch
 
 import atoll
 from atoll import errors
@@ -45,6 +43,7 @@ from atoll.session import opening
 from atoll.session.graceful_shutdown import SIGNALLED
 from atoll.storage.checkpoint import manifest
 from atoll.storage.checkpoint.checkpointer import Checkpointer
+from in_memory.generators import OwnGenerators
 from in_memory.host import Host
 from in_memory.threads import current_task
 
@@ -218,7 +217,7 @@ class Job(logging.Handler):
             patch.setattr(logger, "propagate", False)
             patch.setattr(opening, "next_training", _in_own_process)
             _make_cheap(patch, self._is_fault_near)
-            self.host.scheduler.on_switch = _OwnGenerators()
+            self.host.scheduler.on_switch = OwnGenerators()
             with warnings.catch_warnings(action="ignore"):
                 for island in "abcd"[: history.islands]:
                     self._start(island)
@@ -349,26 +348,6 @@ class Job(logging.Handler):
         settings |= {"checkpoint_every": self.history.checkpoint_every}
         life.session = atoll.join(settings | {"restart": self._starts[life.island] - 1})
         return life.session
-
-
-class _OwnGenerators:
-    """Gives each island's script global generators of its own, as its process would have."""
-
-    def __init__(self) -> None:
-        self._owner, self._states = None, {}
-
-    def __call__(self, task) -> None:
-        if task.thread.name == "main" and task.process is not self._owner:
-            self._states[self._owner] = (
-                random.getstate(),
-                np.random.get_state(),
-                torch.get_rng_state(),
-            )
-            self._owner = task.process
-            if states := self._states.get(task.process):
-                random.setstate(states[0])
-                np.random.set_state(states[1])
-                torch.set_rng_state(states[2])
 
 
 def _make_cheap(patch, is_fault_near) -> None:
