@@ -254,12 +254,12 @@ site: $(site_stamp)  ## build the manual as a website in build-site/; fails on a
 # docs/internals/testing.md describes the tiers: logic, journeys and breadth.
 
 # Installing and the lint leave a core idle, which compiles the native tests. The package then
-# takes their core, and does not compile it again.
+# takes their core, and does not compile it again. Both kinds of tests wait at times, so they overlap.
 test: compile-tools  ## lint, the C++ tests, and the Python tests of logic
 	@$(MAKE) -s compile-native & $(MAKE) -s lint; code=$$?; wait $$! && exit $$code
-	@$(MAKE) -s test-native & $(MAKE) -s $(core_stamp) BUILT_CORE=$(abspath build-native/libatoll_core.a); \
-	    code=$$?; wait $$! && exit $$code
-	@$(MAKE) -s test-python
+	@$(MAKE) -s test-native > build-native/tests.log 2>&1 & \
+	    $(MAKE) -s test-python BUILT_CORE=$(abspath build-native/libatoll_core.a); code=$$?; \
+	    wait $$! || code=1; grep -vE '^ +Start +[0-9]+:| Passed +[0-9.]+ sec$$' build-native/tests.log; exit $$code
 
 lint: $(dev_stamp)  ## ruff and mypy
 	@echo "==> ruff check"

@@ -14,7 +14,7 @@ from installed import installed
 
 TESTS = Path(__file__).resolve().parents[1]
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 def run(release: str, *words: object) -> str:
@@ -38,6 +38,7 @@ def run_tests(release: str, *tests: Path) -> None:
     run(release, "-m", "pytest", "-q", "-p", "no:cacheprovider", TESTS / names, *tests)
 
 
+@pytest.mark.full(share=9)
 @pytest.mark.parametrize("release", [f"datasets-{one}" for one in (2.19, 3.6, 4.0, 4.5, 4.8)])
 def test_streams(release):
     run_tests(release, TESTS / "libraries/test_datasets_releases.py")
@@ -45,6 +46,7 @@ def test_streams(release):
     assert ("'divided'" in outcomes) == (release != "datasets-2.19"), outcomes
 
 
+@pytest.mark.full(share=6)
 @pytest.mark.parametrize("release", ["deepspeed-0.16"])
 def test_weights(release):
     parts = "model/weights/test_deepspeed.py::test_each_process_has_its_part_of_the_master_weights"

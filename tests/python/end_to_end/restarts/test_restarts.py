@@ -49,7 +49,7 @@ def test_a_seed_has_no_silent_difference(seed):
     restart_seeds.run(seed)
 
 
-@pytest.mark.full
+@pytest.mark.full(share=5)
 @pytest.mark.timeout(1200)
 def test_four_runs_in_five_need_no_message():
     assert restart_seeds.are_mostly_silent(Counter(map(restart_seeds.run, range(4, 160))))

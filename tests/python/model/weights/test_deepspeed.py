@@ -82,7 +82,7 @@ def test_every_stage_and_dtype_in_three_processes(tmp_path):
     check_parts(tmp_path, *cases, "1-fp32-sums", "2-offload", "3-offload", processes=3)
 
 
-@full
+@pytest.mark.full(share=6)
 def test_autos_rules_give_deepspeeds_adams_the_steps_of_torchs(tmp_path):
     """DeepSpeed compiles them first, for minutes."""
     check_parts(tmp_path, "own-adams")

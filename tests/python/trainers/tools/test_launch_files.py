@@ -49,6 +49,7 @@ KINDS = {
         for name in ("transformers-4.51", "transformers-4.57", "transformers-5.2")
     },
 }
+SHARES = {"dpo": 1, "zero2": 1, "qlora": 2, "fsdp1": 5, "flat": 5, "fsdp2": 9}
 
 
 def losses_of(folder, *saved):
@@ -57,7 +58,13 @@ def losses_of(folder, *saved):
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("command", "wrapper", "libraries"), KINDS.values(), ids=KINDS)
+@pytest.mark.parametrize(
+    ("command", "wrapper", "libraries"),
+    [
+        pytest.param(*KINDS[name], id=name, marks=pytest.mark.full(share=SHARES.get(name, 8)))
+        for name in KINDS
+    ],
+)
 def test_a_launch_keeps_its_backend_and_ends_with_one_model(tmp_path, command, wrapper, libraries):
     pytest.importorskip("deepspeed" if "zero" in command else "transformers")
     tool_site.save_model(tmp_path / "base")
@@ -70,6 +77,7 @@ def test_a_launch_keeps_its_backend_and_ends_with_one_model(tmp_path, command, w
     assert first == second < base - 1
 
 
+@pytest.mark.full(share=1)
 @pytest.mark.timeout(1200)
 def test_trls_command_trains_from_its_file(tmp_path):
     pytest.importorskip("trl")

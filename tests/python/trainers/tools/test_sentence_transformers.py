@@ -6,7 +6,7 @@ import json
 import pytest
 import sites
 
-pytestmark = [pytest.mark.full, pytest.mark.processes]
+pytestmark = [pytest.mark.full(share=2), pytest.mark.processes]
 WORDS = "[PAD] [UNK] [CLS] [SEP] [MASK] one two three four five six seven eight nine ten"
 
 
