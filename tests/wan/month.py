@@ -23,6 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).parents[1] / "python"))
+
 from month_checks import Check, checks, steps_of
 from month_job import MODEL, Job
 from month_network import Network, why_not
@@ -31,6 +33,8 @@ from month_time import Step, Use, account, back_s, share
 from wan_lab import LabError
 from wan_profile import load
 
+import patience
+
 GOAL = 0.9
 _STEPPING = 0.85
 """The steps alone take this part of `--minutes`, so the job cannot end sooner."""
@@ -38,7 +42,8 @@ _CALM_S = 25.0
 """The last fault is over this long before that, so that all sites are back for the end."""
 _START_TIMEOUT_S = 300.0
 _STALL_TIMEOUT_S = 180.0
-"""The run is given up if no site takes a step for twice the longest outage."""
+"""The run is given up if no site takes a step for twice the longest outage. Both time-outs count by
+`patience.clock`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +99,9 @@ def run(month: Month, folder: Path) -> Outcome:
             certificate_s=month.certificate_s,
             wrong_clocks={one.host: one.clock_s for one in month.faults if one.clock_s},
         )
-        has_begun = _wait(job, lambda: all(job.notes(s, "step") for s in SITES), _START_TIMEOUT_S)
+        has_begun = _wait(
+            job, lambda: all(job.notes(s, "step") for s in SITES), _START_TIMEOUT_S, patience.clock
+        )
         began_s = time.monotonic()
         faults = _strike(job, network, month.faults, began_s) if has_begun else []
         if has_begun:
@@ -140,10 +147,15 @@ def _strike(job: Job, network: Network, faults: Sequence[Fault], began_s: float)
     return happened
 
 
-def _wait(job: Job, condition: Callable[[], bool], timeout_s: float) -> bool:
+def _wait(
+    job: Job,
+    condition: Callable[[], bool],
+    timeout_s: float,
+    clock: Callable[[], float] = time.monotonic,
+) -> bool:
     """Returns whether the condition came true before the timeout, and before any process ended."""
-    deadline = time.monotonic() + timeout_s
-    while not (condition() or job.ended()) and (left_s := deadline - time.monotonic()) > 0:
+    deadline = clock() + timeout_s
+    while not (condition() or job.ended()) and (left_s := deadline - clock()) > 0:
         time.sleep(min(0.25, left_s))
     return condition()
 
@@ -151,7 +163,10 @@ def _wait(job: Job, condition: Callable[[], bool], timeout_s: float) -> bool:
 def _wait_for_end(job: Job) -> None:
     """Waits until all launchers have ended, one has failed, or nothing trains any more."""
     notes = [job.folder / site / "notes.jsonl" for site in SITES]
-    while time.time() < max(path.stat().st_mtime for path in notes) + _STALL_TIMEOUT_S:
+    noted_bytes, noted_s = 0, patience.clock()
+    while patience.clock() < noted_s + _STALL_TIMEOUT_S:
+        if (size := sum(path.stat().st_size for path in notes)) > noted_bytes:
+            noted_bytes, noted_s = size, patience.clock()
         codes = [job.processes[site].poll() for site in SITES]
         if any(codes) or None not in codes:
             return

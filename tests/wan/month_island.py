@@ -4,6 +4,9 @@
 
 A step lasts STEP_S from its forward pass to the end of the optimizer's step. The file NOTES gets a
 line of JSON for the start of the process, and one for each step. Its times are monotonic.
+
+A slow machine delays a restart, but not the sleeps. So that a site is back before the end, the
+others pause ever longer between the run's last steps while it is missing.
 """
 
 from __future__ import annotations
@@ -16,7 +19,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+from month_plan import SITES
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+LAST_STEPS = 50
+"""In steps of 0.4 s, their pauses add up to eight minutes."""
 
 
 def main() -> None:
@@ -50,6 +57,10 @@ def main() -> None:
             overlaps=bool(outer.rounds.controller.changed.get("delay_steps")),
             peer=outer.rounds.session.peer_id.hex(),
         )
+        late_steps = outer.position.steps + LAST_STEPS - outer.position.total_steps
+        until_s = time.monotonic() + late_steps * step_s
+        while outer.rounds.session.size < len(SITES) and time.monotonic() < until_s:
+            time.sleep(0.1)
         outer_step(outer, loss)
 
     llama.Llama.forward, atoll.Auto.step = timed_forward, padded_step
