@@ -123,7 +123,7 @@ def test_the_firewall_opens_one_port_and_a_nat_none_and_changes_its_address():
         assert seen_as("nat-a", "public", INSIDE_PORT) == "10.77.1.4"
 
 
-@pytest.mark.full
+@pytest.mark.full(share=2)
 @needs_lab
 @pytest.mark.processes
 @pytest.mark.timeout(900)

@@ -12,6 +12,7 @@ import time
 
 import torch
 import torch.distributed as dist
+import torch.distributed.fsdp
 
 import atoll
 from atoll.storage.checkpoint import local
