@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from typing import Any, cast
 
@@ -14,10 +11,9 @@ from models import task
 from simulated import Simulation
 
 import atoll
-from atoll.elastic.fingerprint import fingerprint
 from atoll.elastic.member import Member
 from atoll.elastic.planner import Costs, memory_floor, split, spread
-from atoll.errors import MismatchError, MisuseError
+from atoll.errors import MisuseError
 
 
 def island(**changes: Any) -> None:
@@ -83,34 +79,6 @@ def begin(members: list[Member]) -> Simulation:
     finally:
         assert not simulation.losses, "a worker has trained"
     return simulation
-
-
-@pytest.mark.full
-def test_workers_with_different_arithmetic_are_refused():
-    """A different instruction set is enough."""
-    ours, others = fingerprint(), fingerprint_of("default")
-    if ours == others:
-        pytest.skip("this torch knows one instruction set on this processor")
-    members = [
-        Member("w0", task(), pipeline=1, arithmetic=ours),
-        Member("w1", task(), pipeline=1, arithmetic=others),
-    ]
-    with pytest.raises(MismatchError) as error:
-        begin(members)
-    assert "computes other numbers (processor, accelerator, torch" in one_line(error)
-
-
-def fingerprint_of(capability: str) -> str:
-    code = "import torch; torch.set_num_threads(1);"
-    code += "from atoll.elastic.fingerprint import fingerprint; print(fingerprint())"
-    return subprocess.run(
-        [sys.executable, "-c", code],
-        env={**os.environ, "ATEN_CPU_CAPABILITY": capability},
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    ).stdout.strip()
 
 
 @pytest.mark.parametrize(

@@ -92,8 +92,12 @@ def test_losing_both_copies_raises(trained):
 def test_another_arithmetic_or_task_is_refused(trained):
     group = members(trained, 3, 1)
     group[2] = Member("w2", trained, pipeline=1, arithmetic="other")
-    with pytest.raises(MismatchError, match="other numbers"):
-        Simulation(group, seed=0, steps=1).run()
+    simulation = Simulation(group, seed=0, steps=1)
+    with pytest.raises(MismatchError) as error:
+        simulation.run()
+    assert "computes other numbers (processor, accelerator, torch" in str(error.value)
+    assert "\n" not in str(error.value)
+    assert not simulation.losses, "a worker has trained"
     group[2] = Member("w2", replace(trained, seed=8), pipeline=1, arithmetic="same")
     with pytest.raises(MismatchError, match="another task"):
         Simulation(group, seed=0, steps=1).run()

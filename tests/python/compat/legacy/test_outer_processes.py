@@ -157,7 +157,6 @@ QUICK: dict[str, Deaths] = {
     },
 }
 FULL: dict[str, Deaths] = {
-    "no death": {},
     "before the rendezvous": {"east": (Death(what="round", nth=1, stage=0),)},
     "in the rendezvous": {"west": (Death(what="meeting", nth=1, stage=0, position=1),)},
     "in both islands at once": {

@@ -16,24 +16,16 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.full
-def test_standalone_training_learns_and_is_reproducible():
+def test_standalone_training_learns_and_is_reproducible(tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-    runs = [
-        forked.run([SCRIPT, *SMALL.split()], env=env, timeout=100, imported=imported)
-        for imported in (forked.TRAINING, None)
-    ]
-    assert [(run.returncode, run.stderr) for run in runs] == [(0, ""), (0, "")]
-    losses = [float(text) for text in re.findall(r"loss ([\d.]+), 1 replicas", runs[0].stdout)]
+    storing = env | {"ATOLL_CHECKPOINT_URL": str(tmp_path)}
+    stored = forked.run([SCRIPT, *SMALL.split()], env=storing, timeout=100)
+    assert stored.returncode == 0, stored.stderr
+    fresh = forked.run([SCRIPT, *SMALL.split()], env=env, timeout=100, imported=None)
+    assert (fresh.returncode, fresh.stderr) == (0, "")
+    losses = [float(text) for text in re.findall(r"loss ([\d.]+), 1 replicas", fresh.stdout)]
     assert len(losses) == 3
     assert losses[-1] < losses[0] - 0.5
-    assert runs[0].stdout == runs[1].stdout
-
-
-@pytest.mark.full
-def test_its_checkpoints_have_a_loss(tmp_path):
-    env = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
-    env["ATOLL_CHECKPOINT_URL"] = str(tmp_path)
-    run = forked.run([SCRIPT, *SMALL.split()], env=env, timeout=100, imported=forked.TRAINING)
-    assert run.returncode == 0, run.stderr
+    assert stored.stdout == fresh.stdout
     manifest = json.loads(max(tmp_path.glob("round-*/manifest.json")).read_text())
     assert 0 < manifest["values"]["loss"] < 5

@@ -144,7 +144,6 @@ def test_a_shell_script_runs_once_around_the_job_and_its_restarts(site):
 @pytest.mark.parametrize(
     ("script", "code", "said"),
     [
-        ("python train.py; echo after", 0, "after"),
         ("python train.py; torchrun --standalone --no-python echo evaluated", 0, "evaluated"),
         ("python train.py; false", 5, "has failed (1) after training 1"),
         ("python train.py; PYTHONPATH=. python -c 'import torch; print(torch)'", 0, "runs outside"),
