@@ -24,7 +24,9 @@ from launched import until
 def reader_of(page, folder):
     other = os.getenv("TUTORIAL_ENV")
     path = f"{other or sys.prefix}/bin:{os.environ['PATH']}"
-    startup = f"{Path(__file__).with_name('readers_machine')}:{os.environ['PYTHONPATH']}"
+    (hooks := folder / "hooks").mkdir()
+    (hooks / "sitecustomize.py").symlink_to(Path(__file__).with_name("readers_machine.py"))
+    startup = f"{hooks}:{os.environ['PYTHONPATH']}"
     env = {"PATH": path} if other else os.environ | {"PATH": path, "PYTHONPATH": startup}
     with lines.spaces(lines.Lines(mbit=(100, 100), sites=(0, 0))) as spaces:
         machines = {

@@ -329,6 +329,8 @@ class Job(logging.Handler):
         except _RESTARTS_AFTER as error:
             self.say(life.island, "ends with", repr(error))
             life.result = None
+        except ModuleNotFoundError:
+            raise  # A test that lacks a library is skipped.
         except Exception as error:  # noqa: BLE001 - the script's top
             lines = traceback.extract_tb(error.__traceback__)[-3:]
             where = " > ".join(f"{Path(one.filename).stem}:{one.lineno}" for one in lines)

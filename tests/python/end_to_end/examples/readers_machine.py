@@ -1,10 +1,10 @@
-"""Sets up each Python that a page's commands start; test_tutorial.py puts it on their path."""
+"""Sets up each Python that a page's commands start: test_tutorial.py makes it `sitecustomize`."""
 
 import runpy
 import sys
 from pathlib import Path
 
-runpy.run_path(str(Path(__file__).parents[3] / "startup/sitecustomize.py"))
+runpy.run_path(str(Path(__file__).resolve().parents[2] / "startup/sitecustomize.py"))
 
 # A reader has not installed these, and each start of a trainer would import them.
 sys.modules.update(dict.fromkeys(("deepspeed", "torchao", "triton", "wandb")))
