@@ -48,6 +48,7 @@ def status(stage, round_, own, other):
         (status("finished", 8, pb.DEPARTURE_SILENT, FINISHED), True, Fate.WENT_ON, ""),
         (status("stopping", 7, STOPPED, STOPPED), False, Fate.NOTHING, "export resume"),
         (status("stopping", 7, DRAINED, STOPPED), True, Fate.STOPPED_LATER, "resume"),
+        (status("stopping", 9, DRAINED, STOPPED), True, Fate.WENT_ON, "resume"),
         (status("training", 7, "member", "member"), False, Fate.UNKNOWN, "rejoin"),
         (status("training", 7, "member", None), False, Fate.UNKNOWN, "export resume"),
     ],
