@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,8 +20,10 @@ from atoll.control.trust.authority_record import AuthorityRecord
 from atoll.control.trust.signing import CLOCK_SKEW
 from atoll.errors import ConfigError
 from atoll.system.config import parse_address
+from atoll_launcher import exit_codes
+from atoll_launcher.islands.supervision.supervisor_events import Begin, Kill, Tick
 from atoll_launcher.main import main
-from atoll_launcher.remote import up_commands
+from atoll_launcher.remote import prepare, up, up_commands
 from atoll_launcher.remote.hosts import Hosts, removal_reason
 from atoll_launcher.remote.preview import ports_to_open
 from atoll_launcher.remote.request import (
@@ -323,6 +327,22 @@ def test_a_hosts_own_checkpoint_settings_go_first(tmp_path):
 def test_a_leave_waits_for_the_host_with_the_longest_limit(tmp_path, own, shell, longest_s):
     request = read(write_job(tmp_path, FILE.replace("A=1", f"ATOLL_LEAVE_S={own}")))
     assert longest_leave_s(request, {"ATOLL_LEAVE_S": str(shell)}) == longest_s
+
+
+def test_no_host_is_cut_off_before_its_own_limit_for_a_leave(tmp_path, monkeypatch):
+    async def leave():
+        trust = prepare.load_or_create_authority(request)
+        job = up.Up(up.UpPlan(request=request), trust, tmp_path, Mock(), Mock())
+        job._feed(Begin())
+        asked_s = asyncio.get_running_loop().time()
+        job._on_stop_signal(exit_codes.TERMINATED)
+        assert job._supervisor.handle(Tick(), asked_s + 120) == []
+        assert Kill(island="palm") in job._supervisor.handle(Tick(), asked_s + 3600)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(up, "SshProcess", Mock())
+    request = read(write_job(tmp_path, FILE.replace("A=1", "ATOLL_LEAVE_S=120")))
+    asyncio.run(leave())
 
 
 @pytest.mark.processes
