@@ -8,13 +8,13 @@ import itertools
 import os
 import re
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from atoll.control.pb import control_pb2 as pb
 from atoll_launcher.faults import chaos, cut_off
-from atoll_launcher.faults.own_processes import find_local_peers
+from atoll_launcher.faults.own_processes import LocalPeer, find_local_peers
 from atoll_launcher.faults.plan import MAX_HOLD_S, MIN_HOLD_S, Fault, Step, steps, victim
 from atoll_launcher.main import main
 
@@ -103,6 +103,20 @@ def test_remote_islands_are_foreign_and_dead_ones_are_ignored():
     gone = pb.PeerStatus(info=pb.PeerInfo(island="gone"))
     gone.info.endpoints.add(host="127.0.0.1", port=1)
     assert find_local_peers([far, gone]) == ([], ["far"])
+
+
+def test_the_last_island_is_spared_before_the_coordinator_has_noticed_the_kills(monkeypatch):
+    peers = [pb.PeerStatus(info=pb.PeerInfo(id=name.encode(), island=name)) for name in "abc"]
+    status = pb.StatusReply(peers=peers, members=[peer.info.id for peer in peers])
+    local = [LocalPeer(island=name, shard=0, pid=pid) for pid, name in enumerate("abc", 101)]
+    monkeypatch.setattr(chaos, "find_leader", AsyncMock(return_value=("", status)))
+    monkeypatch.setattr(chaos, "find_local_peers", lambda peers: (local, []))
+    monkeypatch.setattr(chaos, "os", system := Mock())
+    run = chaos._Chaos(Mock(spare=1, as_json=False), None, (Fault.KILL,))
+    for step in first(9, 3, faults=(Fault.KILL,)):
+        asyncio.run(run._inject(step))
+    killed = [call.args[0] for call in system.kill.call_args_list]
+    assert len(killed) == len(set(killed)) == 2
 
 
 def test_a_cut_that_the_kernel_forbids_is_reported(monkeypatch, capsys):

@@ -66,6 +66,12 @@ def test_a_round_says_nothing_of_rewards_and_tokens_that_the_job_does_not_count(
     assert "reward" not in report_event(alone, 0.0).fields
 
 
+@pytest.mark.parametrize(("epoch", "members"), [(4, ["island-0"]), (3, None)])
+def test_a_view_has_members_only_if_the_status_is_of_that_view(epoch, members):
+    status = pb.StatusReply(epoch=4, peers=[peer(0)], members=[peer(0).info.id])
+    assert job_event(pb.JobEvent(kind="view", epoch=epoch), status).fields.get("members") == members
+
+
 def test_current_reports_are_not_applied_to_old_rounds():
     status = pb.StatusReply(epoch=4, round=9, peers=[peer(0, round=9, tokens_per_s=100)])
     status.members.append(status.peers[0].info.id)
