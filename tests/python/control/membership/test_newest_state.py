@@ -149,6 +149,18 @@ def test_a_state_that_may_be_newer_is_awaited_for_a_while(sign):
     assert source(bench) == {"B"}
 
 
+def test_a_successor_waits_for_the_first_checkpoint_that_the_last_island_stores_as_it_leaves():
+    bench = fresh().form("a")
+    bench.send("a", Report(round=8, stored="{}"), Leave(reason=Departure.DRAINED))
+    bench.wait(0.2, beating="a")
+    bench.all_fenced("a", 1)
+    bench.all_installed("a", 2)
+    bench.disconnect("a")
+    boot(bench, "a", 0)  # A pool has given its name to a machine with an empty disk.
+    bench.wait(2 * PATIENCE_S, beating="A")
+    assert (source(bench), bench.status().wait.round) == (set(), 8)
+
+
 def test_the_last_holder_is_awaited_while_it_stores_its_round_after_an_error():
     bench = fresh().form("a")
     bench.send("a", Report(round=14, stored_rank=10), Leave(reason=Departure.CRASHED))

@@ -10,6 +10,7 @@ from fake_job import job_status
 
 from atoll.control.membership.events import JobEvent, PeerStatus, RoundNotes
 from atoll.control.membership.messages import PeerInfo, Report
+from atoll.control.monitoring.divergence import DivergenceDetector, RoundFacts
 from atoll.control.monitoring.facts import SupervisedIsland
 from atoll.control.monitoring.health import Health
 from atoll.control.monitoring.loss_curve import MAX_POINTS, Curve, rise_of
@@ -70,6 +71,15 @@ def test_a_ruined_model_stays_an_alarm_through_a_restart_and_at_the_end():
 def test_a_rise_is_dated_to_its_first_round(first):
     curve = Curve((r, falling(r) if r < first else 900, 0) for r in range(1, 40))
     assert rise_of(curve.points).began.round == first
+
+
+def test_a_ruin_is_dated_after_the_last_round_whose_loss_was_fine():
+    """The weights are thrown from the start, but a rollback need not give up the good rounds."""
+    detector = DivergenceDetector(1.0, has_rivals=False, saved={})
+    for round_, loss in enumerate([1.0, 0.9, 0.8, 0.7, 0.6, 0.5, 50.0, 60.0], 1):
+        facts = RoundFacts(round=round_, loss=loss, steps=1, size=round_, movement=1.0)
+        detector.add(facts, [1.0], list)
+    assert detector.divergence.since == 7
 
 
 def test_going_back_to_a_checkpoint_ends_the_alarm():

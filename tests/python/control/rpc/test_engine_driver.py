@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import Mock
 
+import harness
+
 from atoll.control.membership.messages import ChangeKind, View
 from atoll.control.membership.peer_events import FenceEngine, InstallEngine, Probe
 from atoll.control.rpc import engine_driver
@@ -46,6 +48,13 @@ def test_the_pause_runs_from_the_first_fence_to_the_next_view(monkeypatch):
     now_s = 10.5
     install(ChangeKind.ABORT)
     assert seen == [("abort", 0.5)]
+
+
+def test_a_client_knows_a_view_before_its_engine_can_end_an_op_of_it():
+    client, view, known = harness.client(1, "a"), View(epoch=1), []  # It never connects.
+    client._driver = Mock(do=lambda _: known.append(client.membership().history.get(1)))
+    client._command(InstallEngine(view=view, first_ops={}, kind=ChangeKind.DRAIN, topology=b""))
+    assert known == [view]
 
 
 def test_a_probe_whose_few_frames_arrive_at_once_does_not_make_its_line_fast(monkeypatch):

@@ -1,13 +1,14 @@
 """A child forked during an open session neither hangs nor disturbs its parent."""
 
+import os
+import socket
 import sys
 
 import harness
 import pytest
 
 import patience
-
-pytestmark = pytest.mark.processes
+from atoll.control.rpc import forked
 
 SCRIPT = """
 import faulthandler, multiprocessing, os, signal, socket, sys
@@ -50,6 +51,7 @@ with atoll.join({"coordinator": sys.argv[1], "job": "reef"}) as session:
 """
 
 
+@pytest.mark.processes
 @pytest.mark.sampled("exit")
 @pytest.mark.parametrize("does", ["pipe", "pool", "exit", "collective"])
 def test_a_forked_child_leaves_the_session_intact(does):
@@ -57,3 +59,17 @@ def test_a_forked_child_leaves_the_session_intact(does):
         command = [sys.executable, "-c", SCRIPT, f"127.0.0.1:{coordinator.port}", does]
         ended = patience.run(command, timeout=90)
     assert ended.returncode == 0, ended.stderr
+
+
+def test_the_search_for_streams_leaves_pipes_and_other_sockets_as_they_are():
+    reads, writes = os.pipe2(os.O_NONBLOCK)
+    with open(reads, "rb", buffering=0) as pipe, socket.socket() as own:
+        socket.setdefaulttimeout(5)
+        try:
+            found = [forked._remote_address(one) for one in (writes, own.fileno())]
+        finally:
+            socket.setdefaulttimeout(None)
+            os.close(writes)
+        assert found == [None, None]
+        assert pipe.read(1) == b"", "a copy of the other end is still open"
+        assert os.get_blocking(own.fileno())

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from cryptography import x509
 
+from atoll.control.membership.coordinator import CoordinatorMachine
+from atoll.control.membership.events import CoordinatorOptions
+from atoll.control.rpc.registrar import Registrar
 from atoll.control.trust.authority import Authority, fingerprint, new_request
+from atoll.control.trust.authority_record import AuthorityRecord
 from atoll.control.trust.enrollment import (
     Admission,
     Enrollment,
@@ -22,20 +27,24 @@ AUTHORITY = Authority.create(job="reef", days=1, now=NOW)
 _, REQUEST = new_request("palm")
 
 
-def admission(token_island: str, asked: str = "palm") -> Admission:
-    """Returns the admission for a token issued at `NOW`, for one island or ("") for any."""
+def enrollment(token_island: str, asked: str = "palm", made_s: float = NOW_S) -> Enrollment:
+    """Returns a request with a token for one island, or ("") for any."""
     token = Token(
         id="ab" * 16,
         job="reef",
         island=token_island,
         enroll="coral:7001",
         authority=fingerprint(AUTHORITY.certificate),
-        made_s=NOW_S,
+        made_s=made_s,
         expires_s=NOW_S + 60,
     )
     text = encode(token, proof_key(AUTHORITY.key))
-    enrollment = Enrollment(token=text, island=asked, request=REQUEST)
-    return admit(enrollment, AUTHORITY, job="reef", now=NOW)
+    return Enrollment(token=text, island=asked, request=REQUEST)
+
+
+def admission(token_island: str, asked: str = "palm") -> Admission:
+    """Returns the admission for a token issued at `NOW`."""
+    return admit(enrollment(token_island, asked), AUTHORITY, job="reef", now=NOW)
 
 
 @pytest.mark.parametrize(
@@ -69,3 +78,15 @@ def test_an_earlier_token_is_refused(token_island, asked, revoked, words):
         refuse_void(admission(token_island, asked), revoked)
     assert refused.value.reason == "revoked"
     assert str(refused.value).endswith("the operator for a new one: atoll token")
+
+
+def test_a_certificate_from_the_second_of_a_revocation_is_valid():
+    """Certificates count whole seconds, so it could seem to be older than the revocation."""
+    machine = CoordinatorMachine(CoordinatorOptions(job="reef"), secret=bytes(32))
+    registrar = Registrar("reef", AuthorityRecord(None), lambda: machine)
+    registrar.revoke("palm", NOW_S + 0.25)
+    asked, now = enrollment("palm", made_s=NOW_S + 0.5), NOW + timedelta(seconds=0.75)
+    pem, _ = registrar.enroll(asked, AUTHORITY, connected=(), now=now, now_s=0.0)
+    assert not registrar.is_void(certificate := x509.load_pem_x509_certificate(pem))
+    registrar.revoke("palm", NOW_S + 0.875)
+    assert registrar.is_void(certificate)
