@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import own_state_job
 import pytest
@@ -14,6 +15,7 @@ from atoll.storage.checkpoint.folders import own_folder_of, own_name_of, owner_o
 from atoll.storage.checkpoint.own_store import ResumePoint, assign_heirs, resume_point_from_json
 from atoll.storage.checkpoint.parts import obsolete_own_parts, token_of
 from atoll.storage.checkpoint.rules import name_of
+from atoll.training.rounds.serving.saved import SavedRounds
 from launched import run_islands
 
 SCRIPT = Path(__file__).with_name("own_state_job.py")
@@ -60,6 +62,24 @@ def test_own_parts_of_existing_checkpoints_are_kept():
     shared = [name_of(r, token_of("a", 1, "00000000")) for r in (2, 4)]
     assert obsolete_own_parts(own, shared=shared, keep=1) == [own[n] for n in (0, 2, 4, 5, 6)]
     assert obsolete_own_parts(own[:5], shared=shared, keep=1) == []
+
+
+@pytest.mark.parametrize("in_mid_round", [(False, False), (True, False), (True, True)])
+def test_all_processes_rewrite_the_model_if_a_stop_has_reached_one_in_mid_round(in_mid_round):
+    """That is a collective, so a process that did it alone would hang."""
+
+    def rewrites(is_of_mid_round):
+        process = Mock(
+            shared=Mock(has_moved_on=False),
+            _own=Mock(is_of_mid_round=is_of_mid_round),
+            _exchange=Mock(has_own_state=False),
+        )
+        process.shared.island.any = lambda topic, own: own or any(in_mid_round)
+        process.open_round.go_on.return_value = False
+        SavedRounds.restored_own(process)
+        return process.shared.write_to_model.called
+
+    assert [*map(rewrites, in_mid_round)] == [any(in_mid_round)] * 2
 
 
 def assert_a_restart_changes_no_bit(run, folder):

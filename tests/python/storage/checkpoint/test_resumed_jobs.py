@@ -215,6 +215,17 @@ def test_a_rollback_at_one_site_wins_over_the_newer_rounds_of_another(job, tmp_p
 # --- kills ----------------------------------------------------------------------------------------
 
 
+def test_an_elastic_island_loses_no_state_with_its_oldest_worker(job):
+    def on_step(island):
+        if island.done == 2 and island.session.peer_id == job.status.members[0]:
+            island.kill()
+
+    job.run(partial(train, kind="elastic", rounds=4), on_step=on_step, max_restarts=0)
+    job.wait()
+    assert sorted(island.done for island in job.islands) == [2, 4]
+    assert not job.events("state_lost", "resuming")
+
+
 def state_in(folder):
     """Returns a checkpoint's tensors as `train` notes them."""
     names = [f"{layer}.{name}" for layer in (0, 1) for name in ("weight", "bias")]

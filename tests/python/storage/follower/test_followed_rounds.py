@@ -109,6 +109,27 @@ def test_on_a_slow_link_no_version_after_the_first_exceeds_the_averaged_updates(
     assert max(8 * one.nbytes / numel for one in versions[1:]) < 5  # int4, and the buffers
 
 
+def test_a_follower_ends_once_nothing_of_its_job_answers(job):
+    rounds, said = [], []
+
+    def follow():
+        try:
+            rounds.extend(one.round for one in atoll.follow(build(), job.address))
+        except errors.StateUnavailable as error:
+            said.append(str(error))
+
+    job.run(partial(train_as_allowed, rounds=6), islands=1)
+    job.start("judge", follow)
+    job.until(lambda: rounds)
+    job.end_coordinator()
+    job.cut_power()
+    time.sleep(25)
+    assert not said
+    time.sleep(10)
+    assert said, "it still waits"
+    assert re.search("the job has ended .* is round 1; get the model from its checkpoint", said[0])
+
+
 def test_a_job_without_rounds_says_that_it_cannot_be_followed(job):
     def follow():
         with pytest.raises(errors.MisuseError, match="only a method with rounds"):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from simulated_jobs import Job
 
 from atoll.control.membership.messages import Heartbeat
+from atoll.storage.follower import versions
 from in_memory.full_size.followers import FollowCalls
 from in_memory.full_size.links import IslandEngine, SharedLinks
 from in_memory.host import Stream
@@ -30,6 +32,14 @@ class FollowedJob(Job):
         patch.setattr(Stream, "tell", tell)
         self.follow_calls.install(patch)
         return self
+
+    def end_coordinator(self) -> None:
+        """Lets followers find that nothing listens at the address any more. They get no news."""
+        for name in ("observe", "_tell"):
+            self.scheduler.patch.setattr(self.follow_calls, name, lambda: None)
+        self.scheduler.patch.setattr(versions, "explain_refusal", lambda *_, **__: None)
+        for link, *_ in self.follow_calls._links.values():
+            link._loop.post(partial(vars(link).update, is_connected=False, is_refused=True))
 
     def _make_engine(self, settings, identity, *, peer, secret, **_) -> IslandEngine:
         return IslandEngine(self.network, settings, peer, secret, current_task().process)
