@@ -28,7 +28,8 @@ class Launcher:
     """Hosts a job, and has started an island for each letter of `names`."""
 
     def __init__(self, names, folder, monkeypatch):
-        observer = Mock(return_value=Mock(verdict=None, refresh=AsyncMock(return_value=None)))
+        observer = Mock(return_value=AsyncMock(verdict=None))
+        observer().refresh.return_value = None
         processes = Mock(return_value=Mock(nodes=None, children=Mock(running=set())))
         saves = Mock(newest=SaveStatus(), statuses=[], has_spoken=())
         monkeypatch.setattr(coordinator_news, "Observer", observer)
