@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,3 +89,17 @@ def test_other_members_fetch_from_the_holders(monkeypatch):
     assert state_sync(shared)._fetch_view_state(membership(OTHER, 3), None, 0.0, no_restore) is None
     assert requests == [(frozenset([OTHER]), 3)]
     assert shared.calls == []
+
+
+def test_a_fetch_learns_of_the_holders_that_are_linked_meanwhile(monkeypatch):
+    linked_later, seen = membership(OTHER, 3), []
+    news = iter([replace(linked_later, linked=frozenset()), linked_later])
+
+    def fetch(*_, linked, **__):
+        seen.extend([linked(), linked()])
+
+    monkeypatch.setattr(sync, "fetch", fetch)
+    client: Any = SimpleNamespace(membership=lambda: next(news))
+    unused: Any = None
+    StateSync(client, unused, unused)._fetch(frozenset([OTHER]), 3, b"", 0.0)
+    assert seen == [set(), {OTHER}]
