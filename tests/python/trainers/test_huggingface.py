@@ -206,7 +206,7 @@ def test_new_jobs_get_auto_and_stored_ones_keep_their_method(tmp_path, first, ki
     assert (type(callback.rounds.method), callback.rounds.method.steps_taken) == (kind, 10)
 
 
-@pytest.mark.full
+@pytest.mark.sampled("length0")
 @pytest.mark.parametrize("length", [{"max_steps": 20}, {"num_train_epochs": 2}])
 def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     from atoll_launcher.main import main

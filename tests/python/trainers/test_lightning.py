@@ -135,7 +135,7 @@ def test_a_rollback_wins_over_the_trainers_last_checkpoint(tmp_path, length):
     assert rates_in(tmp_path, cosine_by_step, resume="last.ckpt", **length) == {}
 
 
-@pytest.mark.full
+@pytest.mark.sampled("1")
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_model_ends_with_averaged_weights_and_a_warning_says_where(order, caplog):
     import lightning.pytorch as pl

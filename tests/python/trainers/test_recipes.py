@@ -91,6 +91,13 @@ def test_a_validation_that_is_due_within_a_step_keeps_its_step(interval, steps):
     assert dict(on_islands(recipe, 2).evaluations) == {"a": expected, "b": expected}
 
 
+def test_an_epoch_that_has_become_shorter_than_the_interval_is_validated_at_its_end():
+    recipe = Recipe(
+        library="lightning", rows=32, options={"divide": False}, trainer={"val_check_interval": 6}
+    )
+    assert dict(on_islands(recipe, 2).evaluations) == {"a": [4, 8], "b": [4, 8]}
+
+
 @pytest.mark.sampled("transformers-2")
 @pytest.mark.parametrize("islands", [2, 3])
 @pytest.mark.parametrize("library", LIBRARIES)

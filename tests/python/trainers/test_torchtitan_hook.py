@@ -114,6 +114,13 @@ def test_a_resumed_trainer_ends_at_its_last_step():
     assert trainer.rates == pytest.approx([0.5 / (1 + step) for step in range(30, 100)])
 
 
+def test_a_checkpointer_that_cannot_say_when_it_saves_is_left_alone():
+    trainer, saves = on_island(Trainer, sync_every=4)(config_of(4)), []
+    trainer.checkpointer = SimpleNamespace(states={}, save=lambda *step, **_: saves.append(step))
+    trainer.train()
+    assert (trainer.step, saves) == (4, [])
+
+
 def test_a_config_that_builds_its_trainer_builds_the_island():
     class Configured(Trainer):
         Config = SimpleNamespace(_owner=None)
