@@ -2,12 +2,14 @@
 
 import collections
 import json
+from argparse import Namespace
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from atoll.restoring import loop_numbers
-from atoll.restoring.fingerprints import Fingerprints
+from atoll.restoring.fingerprints import Fingerprints, names_of
 from atoll.restoring.loop_numbers import LoopNumbers
 
 
@@ -44,6 +46,17 @@ def test_meters_that_the_loop_has_made_survive_two_restarts():
     third.numbers.restore(third.scopes, json.loads(second.stored()))
     assert vars(third.meters["loss"]) == vars(job.meters["loss"])
     assert not third.prints.differing(third.scopes, job.prints.state(job.scopes))
+
+
+def test_an_object_that_differs_is_named_without_its_parts():
+    def process():
+        scopes = {"main": {"best": SimpleNamespace(loss=9.0), "best_epoch": 0}}
+        (prints := Fingerprints(set, set())).begin(scopes, is_first=True)
+        return prints, scopes
+
+    (job, theirs), (restarted, own) = process(), process()
+    theirs["main"] |= {"best": Namespace(loss=0.5), "best_epoch": 2}
+    assert names_of(restarted.differing(own, job.state(theirs))) == ["best", "best_epoch"]
 
 
 def test_a_window_of_private_numbers_stays_in_the_process():

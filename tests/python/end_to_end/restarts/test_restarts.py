@@ -9,7 +9,7 @@ from functools import cache
 
 import pytest
 import restart_seeds
-from plain_idioms import IDIOMS
+from plain_idioms import IDIOMS, Idiom
 from plain_loops import written
 from public_styles import HEAD, LEFT_OVER, STYLES, UNSEEN, in_style
 from restart_jobs import TRAINING, Fault, History, Job, Script
@@ -143,6 +143,19 @@ def test_a_kill_during_validation_gives_the_epoch_a_batch_that_has_no_effect(met
     kill = Fault(kind="kill", at=plain.probes.index(2) + 7)
     job = Job(plain.script, replace(plain.history, faults=(kill,))).run()
     assert (judge(job, plain), job.lives[1].repeated) == ("same", 1)
+
+
+@pytest.mark.parametrize("step", [4, 5])
+def test_a_replica_that_joins_while_the_script_first_sets_the_rate_takes_the_jobs_steps(step):
+    script = script_of("a rate that decays in place", method=REPLICAS)
+    assert outcome(script, "join", epoch=0, step=step) == "same"
+
+
+def test_a_variable_that_holds_a_parameter_of_a_kept_module_is_not_reported():
+    frozen = "ema = copy.deepcopy(model)\nfor p in ema.parameters():\n    p.requires_grad_(False)"
+    update = "for own, p in zip(ema.parameters(), model.parameters()):\n    own.lerp_(p.data, 0.1)"
+    idiom = Idiom(name="an EMA", setup=frozen, after_update=update, objects=("ema",))
+    assert outcome(written([idiom], {idiom.name}, loop="steps"), epoch=0, step=7) == "same"
 
 
 def test_an_island_that_has_left_first_resumes_with_its_optimizer():

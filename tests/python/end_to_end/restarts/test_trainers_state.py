@@ -69,7 +69,7 @@ def test_a_prepared_schedule_goes_on_after_a_repeated_step():
     )
 
 
-@pytest.mark.full
+@pytest.mark.sampled("accelerate-a count of steps-sigterm")
 @pytest.mark.parametrize(
     ("library", "name", "kind"),
     [
@@ -81,6 +81,26 @@ def test_sums_go_on_in_the_middle_of_an_epoch(library, name, kind):
     plain = undisturbed(library, name)
     job = with_faults(plain, Fault(kind=kind, at=plain.probes.index(5) + 3))
     assert judge(job, plain) == "same"
+
+
+def test_lightnings_sums_go_on_after_a_validation_in_the_middle_of_an_epoch():
+    """The validation after step 20 ends a round early, and the last epoch has steps 19 to 24."""
+    script = written("lightning", method="atoll.DiLoCo, sync_every=3", by_epoch=False)
+    plain = reference(script, History())
+    steps = [at for at, epoch in enumerate(plain.probes) if epoch is not None]
+    assert judge(with_faults(plain, Fault(kind="kill", at=steps[20])), plain) == "same"
+
+
+def test_a_restarted_island_finds_the_best_checkpoint_that_only_it_has_saved():
+    """The first epoch is the best. An island joins after it, and later supplies the state."""
+    script = written("lightning", method=DILOCO)
+    script = replace(script, text=script.text.replace("(1.0, 0.8,", "(1.0, 0.1,"))
+    faults = Fault(kind="join", at=10), Fault(kind="kill", at=20)
+    job = Job(script, History(faults=faults, is_exact=False)).run()
+    results = [life.result for life in job.lives if life.result]
+    assert (job.struck, len(results)) == ([*faults], 2)
+    assert [one["by_epoch"]["has best"] for one in results] == [True, True]
+    assert not [text for life in job.lives for _, text in life.said if "best checkpoint" in text]
 
 
 @pytest.mark.full
@@ -145,7 +165,7 @@ def test_a_trainer_that_leaves_within_a_round_goes_on_with_the_same_bits(library
     assert (judge(job, plain), len(job.lives)) == ("same", 2)
 
 
-@pytest.mark.full
+@pytest.mark.sampled("kill")
 @pytest.mark.parametrize("kind", ["kill", "outage"])
 def test_a_schedule_of_accelerate_has_the_jobs_rate_after_another_islands_was_loaded(kind):
     script = written("accelerate", "a schedule by step", method="atoll.DiLoCo, sync_every=4")
