@@ -217,6 +217,13 @@ def no_room_to_become_resident():
         outer = steps = None
 
 
+def room_after_the_end():
+    """The script may go on to evaluate, while it still holds the method."""
+    with with_varying_memory() as (_, steps):
+        assert steps(12, 5) == 16
+    torch.empty(300 * UNIT, dtype=torch.uint8, device=own_device())
+
+
 def steps_without_a_query():
     with with_varying_memory() as (_, steps):
         steps(12, 5)

@@ -32,7 +32,7 @@ QUICK += ["fused_after_a_resume", "right_bits"]
 if STAND_IN:
     QUICK += ["cuda_graphs", "no_compiler", "steps_without_a_wait", "a_device_that_is_behind"]
     QUICK += ["giving_way", "no_room_to_become_resident", "steps_without_a_query"]
-    QUICK += ["variables_of_cuda_graphs", "replicas"]
+    QUICK += ["variables_of_cuda_graphs", "replicas", "room_after_the_end"]
 
 
 @pytest.mark.parametrize(
