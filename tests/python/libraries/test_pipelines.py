@@ -74,6 +74,25 @@ def test_held_out_rows_stay_out_unless_the_script_sets_the_epoch():
     assert compare(pipeline, replace(ROUGH, epochs=3)) == "divided"
 
 
+def test_a_later_epoch_has_its_rows_in_a_release_whose_epochs_change_the_tree(monkeypatch):
+    """datasets 4.8 gives the shuffles within a stream new seeds each time that it prepares it."""
+
+    def shift_in_place(node, epoch):
+        node = node.shift_rngs(epoch) if hasattr(node, "shift_rngs") else node
+        if hasattr(node, "ex_iterable"):
+            node.ex_iterable = shift_in_place(node.ex_iterable, epoch)
+        return node
+
+    def taken():
+        return stream("json", range(2), 24).shuffle(seed=1, buffer_size=20).take(12)
+
+    monkeypatch.setattr("datasets.iterable_dataset.shift_ex_examples_rngs", shift_in_place)
+    alone, whole = taken(), stream_of(taken(), Reading(sets_epoch=True))
+    alone.set_epoch(1)
+    whole.on_pass(1, range(2), None)
+    assert [*whole.open(0, 1)] == [*alone]
+
+
 @pytest.mark.parametrize(
     "source",
     [
