@@ -130,6 +130,13 @@ def test_parameters_without_plain_numbers_are_named(make, message):
         tensors.trained_of(make())
 
 
+def test_a_shard_without_trainable_numbers_is_told_from_a_frozen_model():
+    with pytest.raises(MisuseError, match=r"no trainable parameter$"):
+        tensors.trained_of(nn.Linear(1, 1).requires_grad_(False))
+    with pytest.raises(MisuseError, match=r"in this process.s shard; use fully_shard"):
+        tensors.trained_of(nn.ParameterList([torch.empty(0)]))
+
+
 def test_tensors_that_train_outside_the_model_resume_and_are_not_exported(tmp_path, caplog):
     expected, resumed, url, body = net(), net(), tmp_path / "run", lambda model: model[:2]
     train(expected, 4)

@@ -163,6 +163,20 @@ def test_what_no_island_changes_keeps_its_bits(name):
             assert torch.equal(bits(now), before)
 
 
+@pytest.mark.in_memory
+@pytest.mark.parametrize("codec", ["fp32", "bf16"])
+def test_the_papers_outer_step_applies_its_momentum_to_a_number_that_no_island_changes(codec):
+    def on_step(job, island, round_, step):
+        island.model.bias.data += 1.0 * (round_ == 0)
+
+    def zeros():
+        return torch.nn.ParameterDict({"bias": torch.zeros(4)})
+
+    make = partial(atoll.DiLoCo, sync_every=1, codec=codec, outer_lr=1.0, outer_momentum=0.5)
+    job = run_job(make, rounds=2, founders=2, model=zeros, data=IDLE, on_step=on_step)
+    assert job.islands[0].method.outer_parameters().tolist() == [1.5 + 0.25] * 4
+
+
 @pytest.mark.full
 @pytest.mark.processes
 def test_a_joiner_replays_ternary_blocks_exact_numbers_and_held_steps(caplog, monkeypatch):
