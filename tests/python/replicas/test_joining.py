@@ -169,6 +169,15 @@ def test_tensors_that_a_joiner_lacks_are_copied_before_the_next_step():
     assert engine.op_number is None
 
 
+def test_nothing_is_copied_if_no_member_lacks_the_state_any_more():
+    engine: Any = Engine()
+    server, tensors = StateServer(lambda: engine), {"a": torch.ones(3)}
+    server.serve_position(7, {})
+    server.serve_state(frozenset([ONE]), {"began": 5}, tensors)
+    server.before_update([])
+    assert engine.is_lent(tensors["a"])
+
+
 def test_swapped_weights_are_not_served(monkeypatch):
     """A script swaps averaged weights into the model for evaluation, and swaps back."""
     engine: Any = Engine()

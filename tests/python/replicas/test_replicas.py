@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -131,16 +132,26 @@ def test_a_non_finite_gradient_is_skipped():
         assert state_digest(model, optimizer.inner) == before
 
 
+def train_with_factors(url, factors):
+    """Resumes a job, and takes a step with each of these factors on its loss."""
+    with atoll.join(checkpoint_settings(url) | {"checkpoint_every": 1000}) as session:
+        _, ddp, optimizer = replica(session, "constant")
+        for factor in factors:
+            optimizer.zero_grad()
+            (loss_of(ddp, 0, 0) * factor).backward()
+            optimizer.step()
+
+
+def test_skipped_steps_count_through_a_restart_until_one_is_finite(tmp_path, monkeypatch):
+    monkeypatch.setattr("atoll.replicas.optimizer.MAX_SKIPPED", 3)
+    train_with_factors(tmp_path, [torch.nan, torch.nan, 1, torch.nan, torch.nan])
+    with pytest.raises(atoll.errors.NotFinite, match="in the last 3 steps"):
+        train_with_factors(tmp_path, [torch.nan])
+
+
 @pytest.mark.full
 def test_a_job_that_only_skips_steps_fails_even_if_it_restarts(tmp_path):
-    def train(factors):
-        with atoll.join(checkpoint_settings(tmp_path) | {"checkpoint_every": 1000}) as session:
-            _, ddp, optimizer = replica(session, "constant")
-            for factor in factors:
-                optimizer.zero_grad()
-                (loss_of(ddp, 0, 0) * factor).backward()
-                optimizer.step()
-
+    train = partial(train_with_factors, tmp_path)
     train([torch.nan] * 99 + [1] + [torch.nan] * 60)
     with pytest.raises(atoll.errors.NotFinite, match="in the last 100 steps"):
         train([torch.nan] * 40)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -138,6 +139,15 @@ def test_a_joiner_whose_loop_steps_a_schedule_with_a_warm_up_gets_the_same_bits(
 def test_a_scheduler_that_the_loop_steps_too_is_refused(name):
     with pytest.raises(MisuseError, match=r"remove scheduler.step\(\)"):
         step_by_hand(STANDALONE, SCHEDULERS[name], 2, is_passed=True)
+
+
+def test_a_restarted_replica_takes_its_scripts_longer_schedule(tmp_path, caplog):
+    with atoll.join(checkpoint_settings(tmp_path)) as session:
+        run(session, lambda inner: schedules.CosineAnnealingLR(inner, 2), 2)
+    with atoll.join(checkpoint_settings(tmp_path)) as session:
+        (_, rate), *_ = run(session, SCHEDULERS["cosine"], 3).values()
+    assert rate == pytest.approx(0.1 * (1 + math.cos(math.pi * 3 / 20)) / 2)
+    assert "was schedule.T_max=2" in caplog.text
 
 
 @pytest.mark.full
