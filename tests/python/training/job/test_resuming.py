@@ -56,6 +56,13 @@ def test_one_pass_goes_through_many_methods_and_batch_sizes(tmp_path, caplog):
     assert not any("=None" in line for line in switches)
 
 
+def test_auto_resumes_with_the_round_length_that_its_script_now_gives(tmp_path):
+    options = {"founders": 1, "settings": {"checkpoint_url": str(tmp_path)}}
+    for number, (kind, steps) in enumerate([("DiLoCo", 2), ("Auto", 3), ("Auto", 4)], 1):
+        job = run_job(method(kind, sync_every=steps), rounds=2 * number, **options)
+        assert len(job.islands[0].sums) == 2 * steps
+
+
 def move(job, island, round_, step):
     for parameter in island.model.parameters():
         parameter.data += 1
@@ -201,6 +208,14 @@ def test_the_later_of_an_order_and_an_edit_wins(tmp_path, caplog):
     assert "outer_lr=0.2 was set during the run" in caplog.text
     settings = train(tmp_path, 4, outer_lr=0.4)[0].settings
     assert (settings["outer_lr"], settings["lr_scale"]) == (0.4, 0.5)
+
+
+def test_a_switch_of_methods_lists_only_the_settings_that_each_has(tmp_path, caplog):
+    for rounds, kind in enumerate(("DiLoCo", "LocalSGD", "DiLoCo"), 1):
+        train(tmp_path, rounds, kind=kind)
+    switches = [line for line in caplog.messages if "method=" in line]
+    assert ["outer_momentum=" in line for line in switches] == [True, True]
+    assert not any("=None" in line for line in switches)
 
 
 def test_noloco_cannot_take_over_the_place_in_the_data(tmp_path):

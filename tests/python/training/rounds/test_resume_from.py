@@ -35,7 +35,7 @@ def position_of(outer):
     return json.loads(json.dumps(outer.rounds.shared.position()))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled("Auto-after0-True", "before1-Auto-False")
 @pytest.mark.parametrize("has_settings", [True, False])
 @pytest.mark.parametrize(("before", "after"), [(WHOLE, CUT), (CUT, WHOLE)])
 def test_a_position_counts_the_steps_of_other_fragments(before, after, has_settings):
@@ -64,10 +64,9 @@ def test_the_choices_of_auto_do_not_overrule_another_method(after, has_vectors, 
     assert "method=Auto" in caplog.text
 
 
-@pytest.mark.full
 def test_vectors_of_other_fragments_are_refused_by_name():
     with pytest.raises(MisuseError, match="has 4 fragments, and this script's method has 1"):
-        train(WHOLE, 80, resume_from=train(CUT, 40)[0].state_dict())
+        train(WHOLE, 8, resume_from=train(CUT, 4)[0].state_dict())
 
 
 @pytest.mark.parametrize(("before", "after"), [(DILOCO, NOLOCO), (NOLOCO, DILOCO)])
