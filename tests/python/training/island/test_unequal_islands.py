@@ -273,6 +273,14 @@ def test_a_job_resumes_from_its_checkpoint(sites, tmp_path, inside, sizes):
         (last,) = {one["shared"] for one in done.records("shared")}
 
 
+def test_a_small_island_that_sigterm_cuts_short_does_not_look_finished(sites):
+    here = sites()
+    here.start("a", 1, here.job(1, 2, inside="ddp", data={"rounds": 10**6}))
+    here.until(partial(here.records, "digest"))
+    os.kill(here.islands["a"][0].pid, signal.SIGTERM)
+    assert "it is NOT finished" in here.finish(128 + signal.SIGTERM).logs()
+
+
 def test_keeping_a_sharded_optimizer_is_refused(sites):
     here = sites()
     here.start("a", 1, here.job(1, 2, inside="fsdp", keep=["inner"]))

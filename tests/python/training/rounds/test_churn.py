@@ -78,7 +78,7 @@ def test_an_island_dies_at_every_step(name):
     assert sorted(job.islands[0].rounds) == list(range(1, STEPS + 5))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled("make0-6", "make2-4")
 @pytest.mark.parametrize(
     ("make", "first_steps"),
     [(streaming(), STEPS), (METHODS["diloco delayed"], STEPS), (method("Auto", delay_steps=2), 4)],

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+import harness
 import pytest
 import torch
-from churn import PATIENCE_S, Island, Job, run_job
+from churn import PATIENCE_S, Island, Job, Model, run_job
 from test_churn import METHODS
 
+import atoll
 from atoll.training.rounds.state.outer_state import OuterState
 
 pytestmark = pytest.mark.in_memory
@@ -62,6 +66,33 @@ def test_state_corrupted_as_an_exchange_begins_is_healed():
     check_healed(job, 7)
     (report,) = job.islands[1].healed
     assert "1 of" in report or "2 of" in report
+
+
+@pytest.mark.processes
+def test_no_process_returns_to_its_script_while_another_of_its_island_is_repaired():
+    """Its next step would wait in a collective of NCCL, which times out sooner than a repair."""
+    has_returned, seen = threading.Event(), []
+
+    def train(island, shard):
+        def heal_slowly(*arguments):
+            seen.append(has_returned.wait(0.5))
+            return heal(*arguments)
+
+        job = {"coordinator": f"127.0.0.1:{coordinator.port}", "job": "reef", "metrics_port": -1}
+        own, model = {"island": island, "shard": shard, "shards": 2, "probe": False}, Model()
+        with atoll.join(job | own) as session:
+            heal, session.heal = session.heal, heal_slowly
+            outer = atoll.DiLoCo(session, model, torch.optim.SGD(model.parameters()), sync_every=1)
+            while outer.round < 4:
+                if (island, shard, outer.round) == ("b", 1, 2):
+                    flip(outer.rounds.shared.state)
+                outer.step()
+                if (island, shard, outer.round) == ("b", 0, 3):
+                    has_returned.set()
+
+    with harness.Coordinator(min_islands=2) as coordinator, ThreadPoolExecutor(4) as pool:
+        list(pool.map(train, "aabb", [0, 1, 0, 1]))
+    assert seen == [False]
 
 
 def test_a_delta_from_a_corrupt_anchor_is_left_out(caplog):

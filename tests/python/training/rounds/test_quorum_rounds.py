@@ -68,6 +68,22 @@ def test_an_island_that_is_often_late_warns_once(caplog):
     assert caplog.text.count("this island was late for 4 of the last") == 1
 
 
+@pytest.mark.parametrize("was_synced", [True, False])
+def test_just_synced_stays_as_it_is_while_a_late_island_is_in_its_step(was_synced):
+    """Its processes read it at different times, and must all take the same branch."""
+    seen = []
+
+    def on_step(job, island, round_, step):
+        outer = island.method
+        if island.name == "b" and round_ and outer.just_synced == was_synced and not seen:
+            later = outer.round + 2
+            until(lambda: later in island.rounds, "two rounds without this island")
+            seen.append(outer.just_synced)
+
+    run_job(partial(atoll.DiLoCo, sync_every=4, quorum=1), rounds=8, founders=2, on_step=on_step)
+    assert seen == [was_synced]
+
+
 @pytest.mark.sampled("MuLoCo")
 @every_method
 def test_islands_join_and_die_while_others_train(kind, tmp_path):
