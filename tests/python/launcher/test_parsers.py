@@ -8,7 +8,6 @@ import contextlib
 import json
 import re
 import shlex
-import timeit
 from datetime import datetime
 from functools import partial
 from pathlib import PosixPath
@@ -162,18 +161,11 @@ def test_numbers_with_units_parse_exactly(number):
     assert parse_size(format_size(number * 512)) == number * 512
 
 
-def test_a_long_number_costs_no_more_than_its_digits_in_short_ones():
-    """A pattern that backtracks over pairs of digits would take 50 times as long."""
-
-    def refuse(digits):
-        with contextlib.suppress(MisuseError):
-            units.parse_duration("", "9" * digits)
-
-    long_s, short_s = (
-        min(timeit.repeat(partial(refuse, 3000 // count), number=count, repeat=9))
-        for count in (1, 60)
-    )
-    assert long_s < 8 * short_s
+@pytest.mark.timeout(20)
+def test_a_number_of_a_million_digits_is_refused():
+    """A pattern that backtracks over pairs of digits would take hours."""
+    with pytest.raises(MisuseError):
+        units.parse_duration("", "9" * 10**6)
 
 
 @quick
