@@ -74,6 +74,7 @@ def test_a_former_name_is_found_in_its_former_module():
     assert pkgutil.resolve_name("atoll.rounds.shared:SharedOuter.snapshot")
 
 
+@pytest.mark.integration
 def test_a_moved_module_is_found_through_its_former_package():
     program = "from atoll.methods.island import slices, vote; print(slices.__name__, vote.__name__)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

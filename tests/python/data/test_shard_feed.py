@@ -78,6 +78,7 @@ def test_all_samples_come_in_order_and_the_ends_are_known():
     feed.close()
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(st.integers(0, 9), st.booleans(), st.integers(1, 3)), max_size=12),
     st.integers(1, 9),

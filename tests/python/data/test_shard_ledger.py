@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from plain_reader import Sample, pieces_of, rounds_of, samples_of
@@ -112,6 +113,7 @@ class Job:
         return len(new)
 
 
+@pytest.mark.integration
 @given(
     plan=PLANS,
     lengths=st.lists(st.integers(0, 12), min_size=1, max_size=8),
@@ -136,6 +138,7 @@ def test_every_sample_is_used_exactly_once_a_pass(plan, lengths, members, lead, 
     assert len(left) < plan.processes * plan.min_step_size
 
 
+@pytest.mark.integration
 @given(
     plan=PLANS,
     lengths=st.lists(st.integers(0, 12), min_size=1, max_size=4),

@@ -72,6 +72,7 @@ class TorchLoop:
         return total
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["tied", "heavily tied"])
 def test_training_matches_torch_on_the_tied_model(kind):
     whole = task(tied=True) if kind == "tied" else heavily_tied()

@@ -548,6 +548,7 @@ def test_a_stored_job_of_an_earlier_release_goes_on_without_a_jump(rules, stored
         assert after == pytest.approx(before, rel=0.05)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "gain", "beta2", "used"),
     [

@@ -106,6 +106,7 @@ def _strict(monkeypatch):
     monkeypatch.setattr(remote, "REMOTES", {})
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_an_allowed_combination_survives_a_kill_and_a_join(seed, tmp_path):

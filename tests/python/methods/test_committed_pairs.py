@@ -93,6 +93,7 @@ def test_a_round_sends_one_byte_a_parameter():
     assert island.method.bytes_per_round(4) == pytest.approx(numel * 260 / 256, abs=8)
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("blocking-True", "delayed-False")
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.parametrize("name", FORMS)
@@ -256,6 +257,7 @@ def test_orders_reach_all_islands():
         assert island.method.rounds.outer_step.beta == 0.2
 
 
+@pytest.mark.integration
 def test_each_island_resumes_with_its_own_phi(tmp_path):
     def stop(job, island, round_, step):
         if round_ == 2:
@@ -274,6 +276,7 @@ def test_each_island_resumes_with_its_own_phi(tmp_path):
     torch.testing.assert_close(final_model(job), final_model(undisturbed))
 
 
+@pytest.mark.integration
 def test_the_final_model_is_stored_and_other_methods_go_on_from_it(tmp_path):
     options = {"rounds": None, "founders": 4, "settings": {"checkpoint_url": str(tmp_path)}}
     ended = flat(Model())

@@ -154,6 +154,7 @@ def merging(base, island, step):
     base -= adapter
 
 
+@pytest.mark.integration
 @pytest.mark.in_memory
 @pytest.mark.parametrize("at", [1, 10, 19, 23])
 def test_frozen_weights_that_islands_change_differently_are_named(at):
@@ -167,6 +168,7 @@ def test_an_island_that_misses_a_change_of_frozen_weights_fails():
     assert "frozen parameter base.weight differently" in str(ended["b"])
 
 
+@pytest.mark.integration
 @pytest.mark.in_memory
 @pytest.mark.parametrize(
     ("change", "keeps"), [(folding(3, is_alike=True), False), (merging, False), (folding(3), True)]

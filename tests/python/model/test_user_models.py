@@ -55,6 +55,7 @@ def train(model, rounds, *, url=None, wrap=lambda m: m, after=lambda m: None, sc
 # --- names ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("wrap", [wrapped, nn.DataParallel])
 def test_wrappers_change_no_name(wrap):
     model = net()

@@ -110,6 +110,7 @@ def test_a_hidden_copy_ends_the_training(method, dtype):
         train(net(dtype), HiddenMasters, 12, method=method, loss=fit, lr=0.1)
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("sync_every", [1, 2, 8])
 @pytest.mark.parametrize(("dtype", "lr"), [(torch.float32, 0.1), (torch.bfloat16, 1e-4)])

@@ -39,6 +39,7 @@ def steps_at(url: Path) -> list[int]:
     return [entry.round for entry in survey(open_storage(str(url)))]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("batch", ["constant", "scaled", "fixed"])
 def test_a_restarted_job_continues_to_the_bit(tmp_path, batch):
     url = tmp_path / "run"

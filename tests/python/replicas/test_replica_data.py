@@ -172,6 +172,7 @@ def test_a_pass_with_a_peek_bad_batches_accumulation_and_a_restart_with_other_ba
     assert sorted(seen) == [*range(103)]
 
 
+@pytest.mark.integration
 def test_workers_load_ahead_across_steps(monkeypatch):
     def drawn(workers):
         with atoll.join(STANDALONE) as session:

@@ -62,6 +62,7 @@ class Recorder:
 ALL = {**METHODS, **DIVERGENT}
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ALL)
 def test_a_joiner_begins_where_the_others_are(name):

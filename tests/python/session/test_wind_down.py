@@ -213,6 +213,7 @@ ALONE = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize(("method", "loop"), ALONE)
 @pytest.mark.parametrize(("ask", "at"), [(notice, (16, 17, 24)), (stop, (12, 23, 29))])
@@ -228,6 +229,7 @@ def test_the_only_island_goes_on_where_it_has_left(tmp_path, method, loop, ask, 
     assert ("other bits" in caplog.text) == (method == "delayed")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", ["Auto", "DiLoCo"])
 def test_a_stop_in_the_first_round_gives_the_same_bits_or_names_the_method(
     tmp_path, method, caplog
@@ -238,6 +240,7 @@ def test_a_stop_in_the_first_round_gives_the_same_bits_or_names_the_method(
     assert (job.lives["a"][-1].model != plain.lives["a"][0].model) == is_named == (method == "Auto")
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("ask", [notice, stop])
@@ -252,6 +255,7 @@ def test_all_islands_leave_in_time_and_resume_at_the_jobs_step(tmp_path, method,
         assert resumed.model
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("at", [16, 23])

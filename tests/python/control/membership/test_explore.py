@@ -41,6 +41,7 @@ def _case(name: str) -> Case:
     return next(case for case in QUICK if case.name == name)
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
 def test_every_interleaving_keeps_the_invariants_and_terminates(case):

@@ -84,6 +84,7 @@ def test_a_new_job_starts_when_the_coordinator_has_lost_its_disk():
     )
 
 
+@pytest.mark.integration
 def test_a_seed_replays_exactly():
     traces: list[list[str]] = [[], []]
     for trace in traces:

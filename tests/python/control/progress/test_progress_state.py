@@ -49,6 +49,7 @@ def test_a_report_leaves_the_memo_as_it_was(memo, work, name):
     assert report.split(memo) == (memo, None)
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("delayed")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_change_outlives_the_island_that_asked_and_reaches_a_joiner(name):

@@ -174,6 +174,7 @@ def test_a_certificate_covers_its_name_and_numbered_islands():
     assert not speaks_for(operator, "palm")
 
 
+@pytest.mark.integration
 @given(st.text(min_size=1, max_size=3), st.sampled_from(["", "-", "-0", "-12", "-x", "-0-1"]))
 def test_links_accept_the_names_that_registration_does(name, more):
     """The core's literal comparison of URIs agrees with the coordinator's rule."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def geometries(draw: st.DrawFn) -> tuple[int, int, list[int] | None, int]:
     return samples, block, runs, draw(st.integers(1, 5))
 
 
+@pytest.mark.integration
 @given(geometries(), st.integers(0, 2**64 - 1), st.integers(0, 5))
 def test_the_order_is_a_permutation_and_equals_the_naive_one(geometry, seed, epoch):
     samples, block, runs, window = geometry

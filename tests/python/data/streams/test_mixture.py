@@ -20,6 +20,7 @@ from atoll import errors
 LENGTH = 8
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(st.integers(1, 60), st.integers(1, 9)), min_size=1, max_size=4),
     st.integers(0, 5),

@@ -70,6 +70,7 @@ def test_islands_take_the_sites_best_learning_rate_and_the_site_runs_only_what_i
     assert {one["lr"] for one in trials if one["seed"]} == {0.004}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_an_interrupted_queue_continues_with_the_jobs_that_are_left(seed: int) -> None:
     whole = finished([SHORT, MIDDLE])
@@ -79,6 +80,7 @@ def test_an_interrupted_queue_continues_with_the_jobs_that_are_left(seed: int) -
     assert sorted(map(json.dumps, results)) == sorted(map(json.dumps, whole))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("factor", "shown"), [(1.7, "1.70"), (0.8, "0.80"), (50, "above 8.00"), (0.01, "below 0.03")]
 )
@@ -87,6 +89,7 @@ def test_a_loss_beyond_the_sites_lengths_gives_a_bound(factor: float, shown: str
     assert f"| {shown} | {shown} to {shown} |" in text
 
 
+@pytest.mark.integration
 def test_the_time_is_against_the_sites_best_batch_and_counts_all_costs() -> None:
     """In `trained` only steps count, so a quarter of the batch needs a quarter of the tokens."""
     cell = replace(SHORT, batches=(8, 4))

@@ -9,6 +9,7 @@ from restart_jobs import History, Job
 from restart_seeds import drawn, judge, reference
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(24))
 def test_a_script_with_a_global_batch_size_ends_as_it_does_undisturbed(seed):

@@ -90,6 +90,7 @@ def test_a_script_that_resumes_past_its_end_in_a_new_job_fails():
     assert "without a step" in life.said[0][1]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("range-6", "epochs-8")
 @pytest.mark.parametrize("step", [0, 3, 5, 6, 8, 9])
 @pytest.mark.parametrize("loop", ["range", "epochs"])
@@ -103,6 +104,7 @@ def test_early_stopping_that_leaves_in_a_finished_epoch_fails():
     assert outcome(script_of("early stopping", named=False), epoch=3, step=3) == "refused"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("named", "expected"), [(True, "same"), (False, "warned")])
 def test_a_file_of_an_epoch_that_a_notice_cuts_short_is_guarded_or_named(named, expected):
     script = script_of("the last model in a file", named=named, loop="epochs")
@@ -114,6 +116,7 @@ def test_a_method_that_always_has_an_exchange_in_flight_is_named():
     assert outcome(script_of(method=method), epoch=2, step=5) == "warned"
 
 
+@pytest.mark.integration
 def test_an_island_that_gets_no_variables_after_an_outage_is_told(monkeypatch):
     script = script_of("a count of steps", loop="steps")
     monkeypatch.setattr(KeptSync, "_fetch", lambda *_: None)
@@ -123,17 +126,20 @@ def test_an_island_that_gets_no_variables_after_an_outage_is_told(monkeypatch):
     assert any("no other island has supplied global_step" in text for _, text in back.said)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["early stopping", "a weight of the loss that is annealed"])
 def test_a_number_needs_no_name(name):
     script = script_of(name, named=False, loop="epochs", frame="function")
     assert outcome(script, epoch=3, step=3) == "same"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["an EMA in a dictionary", "a rate from the batch's index"])
 def test_what_is_not_restored_is_reported(name):
     assert outcome(script_of(name, named=False, loop="epochs"), epoch=3, step=3) == "warned"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "method", ["atoll.Auto(session, model, inner, sync_every=3{keep})", REPLICAS]
 )
@@ -158,6 +164,7 @@ def test_a_variable_that_holds_a_parameter_of_a_kept_module_is_not_reported():
     assert outcome(written([idiom], {idiom.name}, loop="steps"), epoch=0, step=7) == "same"
 
 
+@pytest.mark.integration
 def test_an_island_that_has_left_first_resumes_with_its_optimizer():
     script = script_of(loop="steps")
     slow = replace(script, text=script.text.replace("5, 14, 4", "5, 60, 4"))
@@ -209,6 +216,7 @@ MUTATIONS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutate", MUTATIONS)
 def test_the_comparison_finds_this_fault(mutate, monkeypatch):
@@ -225,6 +233,7 @@ LOOPS = [(one, "range") for one in STYLES if "EPOCHS" in STYLES[one]]
 LOOPS += [(one, "epochs") for one in STYLES]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("a class-range-kill-3", "meters and functions-epochs-kill-6")
 @pytest.mark.parametrize(("kind", "step"), [("kill", 3), ("kill", 6), ("sigterm", 2), ("join", 0)])
 @pytest.mark.parametrize(("style", "loop"), LOOPS)
@@ -233,6 +242,7 @@ def test_a_script_of_another_style_ends_the_same(style, loop, kind, step):
     assert got == ("warned" if (style, loop) in LEFT_OVER else "same")
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("style", STYLES)
 def test_without_names_it_is_the_same_or_told_which_variables_to_keep(style):

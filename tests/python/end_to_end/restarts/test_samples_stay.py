@@ -92,6 +92,7 @@ def marks_in(text, offered, islands=2):
     return {mark for mark in MARKS for one in (*files, *offered, *said) if mark in one}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("private", [True, False])
 def test_a_plain_loop_keeps_its_samples(private, offered):
     assert marks_in(f"{HEAD}PRIVATE = {private}{SCRIPT}", offered) == set()
@@ -103,6 +104,7 @@ def test_the_search_finds_a_sample_that_the_script_names(offered):
     assert marks_in(f"{HEAD}PRIVATE = True{script}", offered) == {MARKS[0], MARKS[3]}
 
 
+@pytest.mark.integration
 def test_a_number_of_private_data_is_only_in_the_islands_own_checkpoint(offered):
     script = SCRIPT.replace("for epoch", "first = 0.0\nfor epoch")
     assert marks_in(f"{HEAD}PRIVATE = True{script}", offered) == {b"1234.5"}
@@ -111,6 +113,7 @@ def test_a_number_of_private_data_is_only_in_the_islands_own_checkpoint(offered)
     assert marks_in(f"{HEAD}PRIVATE = True{shared}", offered) == set()
 
 
+@pytest.mark.integration
 def test_a_batch_that_0_5_has_stored_is_not_passed_on(offered, monkeypatch):
     load = LoopState.load
 

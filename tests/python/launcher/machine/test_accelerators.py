@@ -111,6 +111,7 @@ def test_islands_keep_their_accelerators_across_restarts(script, machine, join):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "environment", "expected"),
@@ -189,6 +190,7 @@ def test_visible_devices_are_parsed_as_torch_does(words):
     assert len(select_visible(GPUS, text)) == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("environment", [{"gpus": 0}, {"gpus": 2, "CUDA_VISIBLE_DEVICES": "5"}])
 def test_a_launcher_that_was_given_gpus_and_sees_none_stops(environment, script, machine, join):
     launcher = join("--accelerators=2", script(PRINT), env=machine(**environment))

@@ -66,6 +66,7 @@ def test_the_script_runs_beside_the_hosts_torch(supplies, capsys):
     assert not [*Path("new $dir").rglob("ca.key"), *Path("host").rglob("atoll*")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("keys", "complaint"),
     [

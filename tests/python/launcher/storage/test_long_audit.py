@@ -37,6 +37,7 @@ def of_one_long_shard(round_, time_s):
     return replace(entry, used={}, read={"aa": read(0), "bb": read(1)}, extent=Extent(shards=(1,)))
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("of_one_long_shard")
 @pytest.mark.parametrize("entry", [of_data_set, of_one_long_shard])
 def test_memory_does_not_grow_with_the_rounds(entry, tmp_path, run_cli, monkeypatch):

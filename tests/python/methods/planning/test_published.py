@@ -38,6 +38,7 @@ def test_published_rates_are_points_of_the_grid():
             assert abs(float(GRID_GBIT[point(gbit)]) - gbit) < 0.1
 
 
+@pytest.mark.integration
 def test_every_cell_of_the_published_table_is_within_one_grid_point():
     errors = differences(FITTED_BITS)
     assert len(errors) == 50

@@ -54,6 +54,7 @@ def jobs(draw: st.DrawFn) -> tuple[Schedule, np.ndarray]:
     return Schedule(every=every, units=units, exchanges=tuple(exchanges)), step_s
 
 
+@pytest.mark.integration
 @settings(max_examples=300)
 @given(jobs())
 def test_the_simulator_matches_the_reference(job):

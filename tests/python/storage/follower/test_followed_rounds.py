@@ -78,6 +78,7 @@ def test_a_follower_gets_a_stopped_jobs_last_round_and_waits_for_its_resume(job)
     assert_same(follower.weights, job.truth[6])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("last", [3, 5])
 def test_a_resting_follower_does_not_keep_a_round_that_was_undone(job, last):
     job.allowed = 5

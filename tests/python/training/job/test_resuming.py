@@ -180,6 +180,7 @@ def test_a_finished_run_goes_on_with_a_longer_schedule_and_its_moments(tmp_path,
     assert "was inner.lr=0.1, inner.weight_decay=0.0, schedule.T_max=20" in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("stored", "steps", "text"),
     [(1, 10, "goes on with the moments of round 1"), (0, 5, "its moments start fresh")],

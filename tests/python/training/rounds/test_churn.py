@@ -42,6 +42,7 @@ def methods_but(*names: str) -> list:
     return [full(name) if name in names else name for name in METHODS]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("diloco int8", "diloco delayed")
 @pytest.mark.parametrize("name", methods_but("diloco", "local sgd", "sparse", "streaming"))
 def test_an_island_joins_at_every_step(name):
@@ -61,6 +62,7 @@ def test_an_island_joins_at_every_step(name):
         assert joiner.has_contributed(), joiner
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "name", methods_but("diloco int8", "sparse, 2 steps later", "streaming sequential, at once")
@@ -106,6 +108,7 @@ def check_equal(job: Job) -> None:
     assert sum(count > 1 for count in held.values()) >= STEPS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", DIVERGENT)
 def test_divergent_methods_survive_churn(name):
     """Islands join and die in turn. The first island waits for all deaths in its last round."""

@@ -83,6 +83,7 @@ def test_an_outage_in_the_last_round_does_not_shorten_the_run(tmp_path):
     assert len(job.islands[0].sums) > ROUNDS * STEPS
 
 
+@pytest.mark.integration
 def test_the_optimizer_stays_and_the_schedule_follows_the_job(tmp_path):
     made = {}
 

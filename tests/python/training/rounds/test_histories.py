@@ -80,6 +80,7 @@ def test_a_site_that_enters_after_the_last_round_stores_it():
     run(replace(history, **MISHAPS["after_end"](history, fault)))
 
 
+@pytest.mark.integration
 def test_a_checkpoint_knows_the_share_by_which_a_residual_was_divided(monkeypatch):
     taken, take = [], AllReduce.take_own_values
 
@@ -98,11 +99,13 @@ def test_a_round_that_is_stored_without_large_objects_takes_earlier_ones(caplog)
     assert "those of an earlier checkpoint: average" in caplog.text
 
 
+@pytest.mark.integration
 def test_large_objects_reach_a_late_joiner_and_several_at_once():
     run(LATE_JOINER)
     run(replace(JOIN, faults=JOIN.faults * 3, lag_s=0.05))
 
 
+@pytest.mark.integration
 def test_a_seed_replays_its_history():
     def story():
         lines = []
@@ -112,6 +115,7 @@ def test_a_seed_replays_its_history():
     assert story() == story() != []
 
 
+@pytest.mark.integration
 def test_after_a_rollback_the_job_waits_for_a_site_that_has_its_round(monkeypatch):
     history = drawn(72)  # One island was cut off before that round, and another has just joined.
     run(history)
@@ -314,6 +318,7 @@ RARE_FAULTS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "put_back", [*FAULTS, *map(full, RARE_FAULTS)], ids=lambda function: function.__name__
 )
@@ -327,6 +332,7 @@ def test_a_history_fails_with_this_fault_and_passes_without_it(put_back):
     run(history)
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_buffers_that_need_an_op_of_their_own_keep_the_invariants(seed, monkeypatch):

@@ -67,6 +67,7 @@ def test_a_file_of_settings_counts_by_its_content(start, tmp_path):
         start(file, steps=10)
 
 
+@pytest.mark.integration
 def test_a_resume_with_edited_settings_or_the_scripts_own_checkpoint_goes_on(start, caplog):
     steps, weights = start("second", lr=0.2, steps=12)
     assert (steps, start("third", steps=16, loaded=weights)[0]) == (4, 4)

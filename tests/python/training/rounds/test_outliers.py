@@ -68,6 +68,7 @@ def is_sound(island):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", EXACT)
 def test_an_outlier_gives_the_same_bits_as_a_delta_that_was_never_sent(name):
@@ -78,6 +79,7 @@ def test_an_outlier_gives_the_same_bits_as_a_delta_that_was_never_sent(name):
     assert [r for r, did in wrong.islands[1].contributed if not did] == [5]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("by", [0.5, 1e30])
 @pytest.mark.parametrize("name", OTHERS)

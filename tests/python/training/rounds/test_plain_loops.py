@@ -130,6 +130,7 @@ def test_a_second_loop_that_would_not_train_is_refused(data, limits, error, word
             next(session.batches(data, batch_size=1, **limits))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("limits", "warns"), [({"steps": 5}, True), ({"steps": 25}, False)])
 def test_a_second_loop_that_has_not_trained_is_named(limits, warns, caplog):
     with atoll.join(ALONE) as session:

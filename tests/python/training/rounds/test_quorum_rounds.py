@@ -84,6 +84,7 @@ def test_just_synced_stays_as_it_is_while_a_late_island_is_in_its_step(was_synce
     assert seen == [was_synced]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled("MuLoCo")
 @every_method
 def test_islands_join_and_die_while_others_train(kind, tmp_path):

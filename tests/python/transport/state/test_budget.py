@@ -41,6 +41,7 @@ def train(session, rounds):
         yield outer, inner
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_short", [False, True])
 def test_the_peak_is_the_planned_one(is_short, monkeypatch, tmp_path):
     """A checkpoint is read for several rounds, while an island is absent."""
