@@ -393,6 +393,13 @@ def runtime_never_prints(root: Path) -> Iterator[str]:
                 yield f"{path.relative_to(root)}:{node.lineno}: runtime/ logs, it does not print"
 
 
+def the_simulated_host_can_replace_clocks_and_queues(root: Path) -> Iterator[str]:
+    """It replaces them in their modules. A name that is imported from one stays real, and hangs."""
+    for path in python_files(root / "runtime"):
+        for name in re.findall(r"^ *from (queue|threading|time) import", path.read_text(), re.M):
+            yield f"{path.relative_to(root)}: write `import {name}`"
+
+
 def core_includes_nothing_of_python_or_grpc(root: Path) -> Iterator[str]:
     for path in sorted((root / "csrc" / "atoll").rglob("*")):
         if path.is_file():
@@ -463,6 +470,7 @@ RULES: list[Rule] = [
     only_sessions_use_a_sessions_private_members,
     pure_parts_import_nothing_impure,
     runtime_never_prints,
+    the_simulated_host_can_replace_clocks_and_queues,
     core_includes_nothing_of_python_or_grpc,
     modules_of_tests_differ_in_name,
     no_test_imports_from_a_conftest,
@@ -531,6 +539,7 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (schedules_stay_out_of_the_shared_state, f"{TRAINING}/rounds/timing/a.py", "r.shared.state"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "self._session._ops()"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "s = Session()\ns._x"),
+    (the_simulated_host_can_replace_clocks_and_queues, "runtime/atoll/a.py", "from time import x"),
     (runtime_never_prints, "runtime/atoll/a.py", "def f():\n    print(1)"),
     (core_includes_nothing_of_python_or_grpc, "csrc/atoll/a.h", "#include <Python.h>"),
     (core_includes_nothing_of_python_or_grpc, "csrc/atoll/x/a.cpp", '# include "pybind11/stl.h"'),

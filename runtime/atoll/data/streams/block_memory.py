@@ -13,12 +13,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import queue
 import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from queue import SimpleQueue
 
 import numpy as np
 
@@ -163,7 +163,7 @@ class _LoadThreads:
     """
 
     def __init__(self, count: int) -> None:
-        self._tasks: SimpleQueue[_Task | None] = SimpleQueue()
+        self._tasks: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
         for index in range(count):
             # Daemon threads, because a failing store can block a read for minutes.
             name = f"atoll-tokens-{index}"
@@ -177,7 +177,7 @@ class _LoadThreads:
         return future
 
 
-def _work(tasks: SimpleQueue[_Task | None]) -> None:
+def _work(tasks: queue.SimpleQueue[_Task | None]) -> None:
     while (item := tasks.get()) is not None:
         future, task = item
         if not future.set_running_or_notify_cancel():
@@ -191,6 +191,6 @@ def _work(tasks: SimpleQueue[_Task | None]) -> None:
         del item, future, task
 
 
-def _stop(tasks: SimpleQueue[_Task | None], count: int) -> None:
+def _stop(tasks: queue.SimpleQueue[_Task | None], count: int) -> None:
     for _ in range(count):
         tasks.put(None)
