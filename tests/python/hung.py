@@ -18,13 +18,12 @@ _UNWATCHED_S = 60.0
 """Signals interrupt system calls, so most tests should end before the first."""
 _COMPUTES_S = 0.5
 """A test that only polls uses less of a second."""
-_monotonic = time.monotonic  # A simulated host replaces it.
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
     unwatched_s = min(_UNWATCHED_S, settings.timeout)
-    endless_s = _monotonic() + ENDLESS * settings.timeout
+    endless_s = patience.monotonic() + ENDLESS * settings.timeout
     deadline, computed_s = None, 0.0
 
     def look(*_: object) -> None:
@@ -33,7 +32,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
         before_s, computed_s = computed_s, _runnable_s()  # The clock leaves its caller out.
         if deadline is None or computed_s - before_s > _COMPUTES_S:
             deadline = patience.clock() + settings.timeout
-        if patience.clock() > deadline or _monotonic() > endless_s:
+        if patience.clock() > deadline or patience.monotonic() > endless_s:
             cancel()
             pytest_timeout.timeout_sigalrm(item, settings)
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 import subprocess
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from time import monotonic  # A simulated host replaces `time.monotonic`.
 from typing import Any
 
 PATIENCE_S = 60.0
@@ -27,10 +27,10 @@ def clock() -> float:
     second while you wait: one sample stands for the time since the last."""
     global _idle_s, _sampled_s
     with _lock:
-        passed_s = time.monotonic() - _sampled_s
-        if not 0 <= passed_s < _SAMPLE_S:  # A simulated host has another clock.
+        passed_s = monotonic() - _sampled_s
+        if passed_s >= _SAMPLE_S:
             _sampled_s += passed_s
-            if 0 < passed_s < 4 * _SAMPLE_S and not _is_busy():
+            if passed_s < 4 * _SAMPLE_S and not _is_busy():
                 _idle_s += passed_s
         return _idle_s
 
