@@ -1,4 +1,5 @@
-"""The tests of a library's home pass with the old releases that recipes pin.
+"""The tests of a library's home pass with the old releases that recipes pin, and those that need
+further libraries pass with them.
 
 `test_launch_files.py` has the old releases of Transformers.
 """
@@ -51,3 +52,12 @@ def test_streams(release):
 def test_weights(release):
     parts = "model/weights/test_deepspeed.py::test_each_process_has_its_part_of_the_master_weights"
     run_tests(release, TESTS / parts)
+
+
+@pytest.mark.full(share=2)
+def test_further_libraries():
+    """These tests are skipped in the other tiers."""
+    quantized = "test_adapters.py::test_a_quantized_base[bitsandbytes]"
+    tests = (TESTS / "model/export" / one for one in (quantized, "test_sentence_modules.py"))
+    said = run("more", "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests)
+    assert "skipped" not in said, said
