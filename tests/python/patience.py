@@ -12,6 +12,8 @@ import subprocess
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from concurrent.futures import wait as wait_for
 from time import monotonic  # A simulated host replaces `time.monotonic`.
 from typing import Any
 
@@ -46,6 +48,13 @@ def waited(wait: Callable[[float], Any], patience_s: float = PATIENCE_S) -> Any:
 def joined(thread: threading.Thread, patience_s: float = PATIENCE_S) -> bool:
     """Waits for a thread or a process of `multiprocessing`, and returns whether it has ended."""
     return waited(lambda seconds: thread.join(seconds) or not thread.is_alive(), patience_s)
+
+
+def settled(future: Future) -> Future:
+    """Returns a future once it has its result or its error. Raises TimeoutError."""
+    if not waited(lambda seconds: wait_for([future], seconds).done):
+        raise TimeoutError(f"nothing has happened for {PATIENCE_S:g} s")
+    return future
 
 
 class Popen(subprocess.Popen):

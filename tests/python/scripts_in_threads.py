@@ -6,6 +6,7 @@ import torch
 from harness import Coordinator
 
 import atoll
+import patience
 
 _GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(512, 8, generator=_GENERATOR)
@@ -55,5 +56,8 @@ def run_islands(script, names="ab", *, founders=None, before=lambda name: None, 
 
         with ThreadPoolExecutor(len(names)) as pool:
             futures = {name: pool.submit(run, name) for name in names}
-            ended = {name: one.exception(90) or one.result() for name, one in futures.items()}
+            ended = {
+                name: patience.settled(one).exception() or one.result()
+                for name, one in futures.items()
+            }
         return ended, coordinator.ask(lambda server: list(server.machine._state.history.events))

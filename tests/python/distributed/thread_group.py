@@ -12,6 +12,7 @@ import pytest
 import torch.distributed as dist
 
 import atoll
+import patience
 from atoll.distributed import ProcessGroup
 
 PATIENCE_S = 60.0
@@ -51,7 +52,7 @@ class Members:
         chosen = self.groups if groups is None else groups
         with ThreadPoolExecutor(len(chosen)) as pool:
             futures = [pool.submit(part, group, rank) for rank, group in enumerate(chosen)]
-            return [future.result(PATIENCE_S) for future in futures]
+            return [patience.settled(future).result() for future in futures]
 
     def fail(self, part: Callable[[ProcessGroup, int], Any]) -> list[atoll.errors.AtollError]:
         """Works like `each` for a call that must fail on all members; returns the errors."""

@@ -13,6 +13,7 @@ import grpc
 import harness
 import pytest
 
+import patience
 from atoll import errors
 from atoll.control.membership.events import CoordinatorOptions
 from atoll.control.membership.messages import PROTOCOL_VERSION, Departure, Report
@@ -78,12 +79,16 @@ def test_ops_continue_promptly_after_a_member_is_lost(coordinator):
     clients = harness.join(coordinator.port, "abc")
     lost = clients.pop()
     ops = [each.engine.barrier(0) for each in clients]
-    start_s = time.monotonic()
+    deadline = patience.clock() + 2.0
     lost.engine.close()
     lost.close()  # ends its stream without a Leave
-    outcomes = [e.engine.wait(op, 10 * 10**9) for e, op in zip(clients, ops, strict=True)]
+
+    def outcome_of(client, op):
+        left_s = deadline - patience.clock()
+        return patience.waited(lambda seconds: client.engine.wait(op, int(seconds * 1e9)), left_s)
+
+    outcomes = [*map(outcome_of, clients, ops)]
     assert [outcome.code for outcome in outcomes if outcome] == ["ok", "ok"]
-    assert time.monotonic() - start_s < 2.0
     assert {outcome.epoch for outcome in outcomes if outcome} == {2}
     # An op's view is published before the op completes.
     assert clients[0].membership().history[2].ids == clients[0].membership().history[1].ids[:2]

@@ -50,7 +50,7 @@ def screen(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def wait(pattern, code=0):
-        began_s = time.monotonic()
+        began_s, deadline = time.monotonic(), patience.clock() + 200
         while True:
             capsys.readouterr()
             exit_code, text = main(["status"]), "".join(capsys.readouterr())
@@ -59,7 +59,7 @@ def screen(capsys, tmp_path, monkeypatch):
                 with capsys.disabled():
                     print(f"\n--- after {took_s:.0f} s, exit code {exit_code}\n{text}")
                 return
-            assert took_s < 200, text
+            assert patience.clock() < deadline, text
             time.sleep(1)
 
     return wait

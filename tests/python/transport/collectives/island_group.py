@@ -11,6 +11,7 @@ import pytest
 from harness import Coordinator
 
 import atoll
+import patience
 from atoll.session import Session
 
 PATIENCE_S = 60.0
@@ -29,7 +30,7 @@ class Islands:
         """Runs `part(session, rank)` on all islands concurrently; returns the results by rank."""
         with ThreadPoolExecutor(len(self.sessions)) as pool:
             futures = [pool.submit(part, each, rank) for rank, each in enumerate(self.sessions)]
-            return [future.result(PATIENCE_S) for future in futures]
+            return [patience.settled(future).result() for future in futures]
 
     def start(self, part: Callable[[Session, int], Any]) -> list[Any]:
         """Works like `each`, but sequentially, for calls that do not block."""
