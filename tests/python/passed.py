@@ -62,5 +62,6 @@ class Without:
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         """A run that was stopped after its last test leaves nothing to do."""
-        if self._passed and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        is_empty = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+        if is_empty and self._passed and not session.config.getoption("keyword"):
             session.exitstatus = pytest.ExitCode.OK
