@@ -1,4 +1,4 @@
-"""What a launcher makes of the coordinator's news and its islands' exits, in either order.
+"""A launcher reads the coordinator's news and its islands' exits alike in either order.
 
 Its `Job` runs without processes and without a coordinator.
 """
