@@ -343,12 +343,15 @@ class Job(logging.Handler):
         if not (is_over or life.island in self._away) and self._stopped is None:
             self._start(life.island, STEP_S)
 
-    def _join_as(self, life: Life) -> atoll.Session:
+    def settings_of(self, life: Life) -> dict:
         settings = self.host.settings | _TIMEOUTS | {"island": life.island}
         if self.history.faults:
             settings |= {"checkpoint_url": str(self._folder / "checkpoints")}
         settings |= {"checkpoint_every": self.history.checkpoint_every}
-        life.session = atoll.join(settings | {"restart": self._starts[life.island] - 1})
+        return settings | {"restart": self._starts[life.island] - 1}
+
+    def _join_as(self, life: Life) -> atoll.Session:
+        life.session = atoll.join(self.settings_of(life))
         return life.session
 
 

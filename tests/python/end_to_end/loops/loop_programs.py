@@ -1,0 +1,87 @@
+"""A program for the comparison, and the choices from which a seed makes it."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+HEAD = """\
+import math, os, random, sys
+sys.modules.setdefault("torchao", None)  # It only slows the imports.
+import numpy as np
+import torch
+from torch import nn
+from torch.optim import lr_scheduler as lrs
+from torch.utils.data import DataLoader, TensorDataset
+import atoll
+from loop_traces import begins, digest, ends, note, pause, this_run, trains
+
+OUT, EARLIER, IS_FIRST_PART, IN_JOB = this_run()
+torch.manual_seed(0); random.seed(0); np.random.seed(0)
+def curve(epochs):
+    return float(np.interp(epochs, range(8), (1.0, 0.8, 0.9, 0.95, 0.6, 0.7, 0.75, 0.85)))
+"""
+"""Every script begins so. A metric that follows `curve` decides alike with any weights."""
+
+
+class Draw:
+    """Each choice has a generator of its own, so a new choice leaves a seed's others alone."""
+
+    def __init__(self, seed: str | None, given: dict[str, str]) -> None:
+        """`given` fixes choices, by the text of their values. "-" stands for the plain one."""
+        self._seed, self._given = seed, given
+        self.unusual: dict[str, str] = {}
+
+    def __call__(self, name: str, plain, *others, p: float = 0.2):
+        """Returns one of `others` with the probability `p`, and otherwise `plain`."""
+        rng = random.Random(f"{self._seed} {name}")
+        value = rng.choice(others) if self._seed and rng.random() < p else plain
+        if name in self._given:
+            known = {"-": plain} | {str(choice): choice for choice in (plain, *others)}
+            value = known.get(self._given[name], plain)
+        if value != plain:
+            self.unusual[name] = str(value)
+        return value
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setting:
+    """The job. A fault is a kind of `restart_jobs.Fault`, and the part of the run before it."""
+
+    islands: int
+    faults: tuple[tuple[str, float], ...]
+    method: str
+    """The arguments of atoll's callback, as text."""
+
+    @property
+    def is_single(self) -> bool:
+        return self.islands == 1 and all(kind != "join" for kind, _ in self.faults)
+
+
+def setting_of(draw: Draw) -> Setting:
+    islands, faults = draw("islands", 1, 2, 2, 3, p=0.62), []
+    for name, chance in (("fault", 0.35), ("second_fault", 0.25)):
+        if not (kind := draw(name, "", "kill", "kill", "crash", "join", p=chance)):
+            break
+        faults.append((kind, draw(f"{name}_at", 0.5, *(n / 16 for n in range(16)), p=1)))
+    every = draw("sync_every", 0, 2, 3, p=0.4)
+    method = f"atoll.Auto, sync_every={every}" if every else ""
+    return Setting(islands=islands, faults=tuple(faults), method=method)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """Attributes:
+    text: A script that runs alone and as an island.
+    rows: The samples of an epoch, if every epoch uses all of them; otherwise 0.
+    first_part: "alone" or "in a job" if the script resumes. It first runs there with
+        `IS_FIRST_PART`, and leaves a checkpoint in what is later `EARLIER`.
+    repeats_samples: The library alone repeats samples after it has resumed, which a job that has
+        made the checkpoint does not.
+    """
+
+    text: str
+    is_shuffled: bool
+    rows: int = 0
+    first_part: str = ""
+    repeats_samples: bool = False
