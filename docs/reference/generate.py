@@ -51,7 +51,7 @@ PAGES = {
             "atoll.SharedTensors",
             "atoll.export_with",
             "atoll.follow",
-            "atoll.storage.follower.versions.Version",
+            "atoll.follower.versions.Version",
             "atoll.transport.collectives.pieces.PieceHandle",
             "atoll.transport.collectives.pieces.Piece",
             "atoll.transport.collectives.pieces.encode_on_host",
@@ -264,7 +264,7 @@ def _short(package: griffe.Module, page: Page) -> Iterator[str]:
 
 
 def _find(package: griffe.Module, name: str) -> griffe.Object | griffe.Alias:
-    from atoll.compat.moved import FENCED
+    from atoll.system.compat.moved import FENCED
 
     module, _, short = name.rpartition(".")
     found: griffe.Object | griffe.Alias
@@ -395,7 +395,7 @@ def _section(match: re.Match[str]) -> str:
 
 def with_releases(page: str) -> str:
     """Returns the page of what is tested, with today's table of the libraries' releases."""
-    from atoll.libraries.releases import LIBRARIES
+    from atoll.system.libraries.releases import LIBRARIES
 
     rows = [
         "| library | tested releases | if a release lacks a name that atoll needs |",

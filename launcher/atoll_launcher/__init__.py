@@ -3,4 +3,4 @@
 Start at `main.py`, which registers all commands. docs/internals/architecture.md has the layers.
 """
 
-import atoll.compat  # noqa: F401 - keeps the former modules of this package importable
+import atoll.system.compat  # noqa: F401 - keeps the former modules of this package importable

@@ -21,8 +21,8 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from atoll import errors
-from atoll.compat.import_hooks import MovedModules, RenamedNames, keep_former_loggers
-from atoll.compat.moved import present_name
+from atoll.system.compat.import_hooks import MovedModules, RenamedNames, keep_former_loggers
+from atoll.system.compat.moved import present_name
 from atoll.system.version import __version__
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from atoll.elastic.gateway.workers import ElasticWorkers
     from atoll.elastic.island import ElasticIsland
     from atoll.elastic.split import split_layers
+    from atoll.follower.in_memory import follow
     from atoll.methods.auto.method import Auto
     from atoll.methods.batch_size import AdaptiveBatchSize
     from atoll.methods.des_loc import DesLoc
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from atoll.replicas.parallel import FaultTolerantDDP
     from atoll.session import Session, join
     from atoll.session.shared_tensors import SharedTensors
-    from atoll.storage.follower.in_memory import follow
     from atoll.training.rounds.timing.quorum import Quorum
     from atoll.transport.collectives.handle import Handle
 
@@ -131,7 +131,7 @@ _LAZY_MODULES = {
     "StreamingDiLoCo": "atoll.methods.streaming",
     "TokenFiles": "atoll.data.streams.token_files",
     "export_with": "atoll.model.export.description",
-    "follow": "atoll.storage.follower.in_memory",
+    "follow": "atoll.follower.in_memory",
     "join": "atoll.session.opening",
     "load_layers": "atoll.elastic.export",
     "split_layers": "atoll.elastic.split",

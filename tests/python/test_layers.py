@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.libraries.releases import LIBRARIES
+from atoll.system.libraries.releases import LIBRARIES
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -35,43 +35,13 @@ LAUNCHER_ORDERS = {
     for package, indent in (("atoll_launcher", 2), ("atoll_launcher.islands", 4))
 }
 
-# These import as if they stood in a higher package.
-RAISED = {
-    "compat/legacy/": "trainers",  # It wraps today's code.
-    "control/rpc/rollback_call.py": "storage",  # It reads the stored rounds.
-}
-# These stand in another package, also for those that import them.
-STANDS_IN = {
-    "storage/follower": "methods",  # It replays outer steps.
-    **dict.fromkeys(("trainers/huggingface", "trainers/lightning"), "libraries"),
-    **dict.fromkeys(("trainers/accelerate", "trainers/torchtitan"), "libraries"),
-    **dict.fromkeys(("libraries/datasets", "libraries/webdataset", "libraries/mosaic"), "data"),
-    **dict.fromkeys(("libraries/deepspeed", "libraries/sentence_transformers"), "model"),
-    **dict.fromkeys(("libraries/peft", "libraries/transformers/configs"), "model"),
-    "libraries/adalora": "model",
-    "libraries/transformers/rebuild": "model",
-    "libraries/transformers/pretrained": "model",
-    **dict.fromkeys(("libraries/after_import", "libraries/overrides"), "system"),
-    "libraries/releases": "system",
-    "restoring/objects": "model",
-    "restoring/job": "training",
-    "restoring/trainers": "trainers",
-}
-
 # Packages that only group others, which import one another in no circle.
 GROUPS = ("control", "storage", "training", "transport")
 
-# The released arguments that load a part of atoll.compat.legacy: outer=, straggler_s=, and no
+# The released arguments that load a part of atoll.legacy: outer=, straggler_s=, and no
 # codec=.
 DOORS_TO_LEGACY = {"elastic/member.py", "training/rounds/timing/scheduling.py", "methods/noloco.py"}
 
-# The files below the callbacks that may load a library's home, once the script has that library.
-DOORS_TO_LIBRARIES = {
-    *("data/shards/source.py", "data/sources/loops.py", "trainers/loaders.py"),
-    "trainers/rounds.py",
-    *("model/weights/finding.py", "model/added_rows.py"),
-    *("model/export/description.py", "model/export/checkpoint.py"),
-}
 # Private names that torch has too, and that homes and others may therefore use.
 OF_TORCH = {"_parameters", "_buffers", "_orig_mod", "_schedulers", "_get_closed_form_lr"}
 OF_TORCH |= {"_remove_autograd_hooks"}
@@ -99,7 +69,7 @@ PURE = [
     "elastic/gate.py",
     "elastic/forecast.py",
     "elastic/clocks.py",
-    "compat/legacy/inter_island_roster.py",
+    "legacy/inter_island_roster.py",
     "storage/checkpoint/manifest.py",
     "storage/checkpoint/parts.py",
     "storage/checkpoint/folders.py",
@@ -115,7 +85,7 @@ IMPURE_MODULES = {"torch", "grpc", "asyncio", "socket", "threading", "time"}
 # test_generated.py and the tests of membership and rpc cover these.
 TESTED_ELSEWHERE = {"control/pb", "control/simulator", "control/store"}
 # Folders of tests/python without a package of their name.
-OTHER_TESTS = {"end_to_end", "launcher", "in_memory", "startup"}
+OTHER_TESTS = {"end_to_end", "launcher", "in_memory", "startup", "libraries", "compat"}
 
 # The core knows no model, no gRPC and no Python object.
 FORBIDDEN_INCLUDE = re.compile(
@@ -192,16 +162,10 @@ def runtime_never_imports_launcher(root: Path) -> Iterator[str]:
                 yield f"{path.relative_to(root)}:{line}: runtime/ imports {name}"
 
 
-def package_at(place: str, table: dict[str, str], default: str) -> str:
-    return next((package for start, package in table.items() if place.startswith(start)), default)
-
-
 def packages_import_only_lower_ones(root: Path) -> Iterator[str]:
     base = root / "runtime"
     for path in python_files(base / "atoll"):
-        place = str(path.relative_to(base / "atoll"))
         own = [*module_name(path, base).split("."), ""][1]
-        own = package_at(place, RAISED | STANDS_IN, own)
         if own and own not in ORDER:
             yield f"{path.relative_to(root)}: add {own} to docs/internals/architecture.md"
         if own not in ORDER:
@@ -210,7 +174,6 @@ def packages_import_only_lower_ones(root: Path) -> Iterator[str]:
             top, other = [*name.split("."), ""][:2]
             if top != "atoll":
                 continue
-            other = package_at(f"{name.partition('.')[2].replace('.', '/')}/", STANDS_IN, other)
             # `atoll` itself offers the names of all packages up to the replicas.
             if ORDER.index(other if other in ORDER else "replicas") > ORDER.index(own):
                 yield f"{path.relative_to(root)}:{line}: {own} imports {name}, which is above it"
@@ -267,20 +230,10 @@ def only_released_arguments_lead_to_legacy(root: Path) -> Iterator[str]:
         for path in python_files(base, "legacy"):
             place = Path(*path.relative_to(base).parts[1:])
             for line, name in imports(path, base):
-                is_direct = name.startswith("atoll.compat.legacy") and "legacy" not in place.parts
-                is_door = name.startswith("atoll.compat.fence")
+                is_direct = name.startswith("atoll.legacy") and "legacy" not in place.parts
+                is_door = name.startswith("atoll.system.compat.fence")
                 if is_direct or (is_door and str(place) not in DOORS_TO_LEGACY):
                     yield f"{path.relative_to(root)}:{line}: the core imports {name}"
-
-
-def only_doors_lead_to_libraries(root: Path) -> Iterator[str]:
-    base = root / "runtime"
-    for path in python_files(base / "atoll", "libraries"):
-        place = str(path.relative_to(base / "atoll"))
-        is_home = place.startswith("libraries/") or package_at(place, STANDS_IN, "") == "libraries"
-        for line, name in () if is_home or place in DOORS_TO_LIBRARIES else imports(path, base):
-            if name.startswith("atoll.libraries") and ".overrides." not in name:
-                yield f"{path.relative_to(root)}:{line}: imports {name}; go through a protocol"
 
 
 def private_names_in(path: Path) -> set[str]:
@@ -300,17 +253,18 @@ def only_its_home_names_a_librarys_private_parts(root: Path) -> Iterator[str]:
     homes: dict[str, set[str]] = {}
     for library in LIBRARIES:
         for name in re.findall(r"\w+", " ".join([*library.needs.values(), library.uses])):
-            homes.setdefault(name, set()).add(f"runtime/atoll/libraries/{library.home}")
+            homes.setdefault(name, set()).update(f"runtime/atoll/{x}" for x in library.home.split())
+    every_home = tuple(f"runtime/atoll/{x}" for one in LIBRARIES for x in one.home.split())
     for path in (*python_files(root / "runtime"), *python_files(root / "launcher")):
         place = str(path.relative_to(root))
-        is_home = place.startswith("runtime/atoll/libraries/")
+        is_home = "/libraries/" in place or place.startswith(every_home)
         if path.name == "releases.py" or not (is_home or any(map(path.read_text().count, homes))):
             continue
         for name in sorted(private_names_in(path)):
             if name in homes and not place.startswith(tuple(homes[name])):
                 yield f"{place}: {name} belongs into {' or '.join(homes[name])}"
             elif is_home and name not in homes:
-                yield f"{place}: add {name} to runtime/atoll/libraries/releases.py"
+                yield f"{place}: add {name} to runtime/atoll/system/libraries/releases.py"
 
 
 def frames_is_the_only_door_to_the_interpreter(root: Path) -> Iterator[str]:
@@ -462,7 +416,6 @@ RULES: list[Rule] = [
     parts_of_a_group_form_no_circle,
     only_tests_import_the_simulator,
     only_released_arguments_lead_to_legacy,
-    only_doors_lead_to_libraries,
     only_its_home_names_a_librarys_private_parts,
     frames_is_the_only_door_to_the_interpreter,
     imports_form_no_circle,
@@ -498,7 +451,7 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (packages_import_only_lower_ones, f"{TRAINING}/b.py", "from atoll import methods"),
     (packages_import_only_lower_ones, f"{MEMBERSHIP}/b.py", "def f():\n    import atoll.storage"),
     (packages_import_only_lower_ones, f"{TRAINING}/b.py", "from atoll import DiLoCo"),
-    (packages_import_only_lower_ones, f"{TRAINING}/b.py", "import atoll.storage.follower"),
+    (packages_import_only_lower_ones, f"{TRAINING}/b.py", "import atoll.follower"),
     (packages_import_only_lower_ones, "runtime/atoll/new/b.py", ""),
     *(
         (parts_of_the_launcher_import_only_lower_ones, f"launcher/atoll_launcher/{name}", text)
@@ -516,21 +469,20 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (
         only_released_arguments_lead_to_legacy,
         "launcher/atoll_launcher/b.py",
-        "import atoll.compat.legacy",
+        "import atoll.legacy",
     ),
     (
         only_released_arguments_lead_to_legacy,
         f"{TRAINING}/b.py",
-        "from ..compat.fence import legacy",
+        "from ..system.compat.fence import legacy",
     ),
     (frames_is_the_only_door_to_the_interpreter, f"{TRAINING}/b.py", "frame.f_lasti"),
-    (only_doors_lead_to_libraries, f"{TRAINING}/b.py", "from atoll.libraries import peft"),
     *(
         (only_its_home_names_a_librarys_private_parts, f"runtime/atoll/{name}.py", text)
         for name, text in (
             ("data/b", "data._ex_iterable"),
-            ("libraries/trl/b", "hasattr(parameter, 'ds_tensor')"),
-            ("libraries/datasets/b", "data._never_listed"),
+            ("trainers/trl/b", "hasattr(parameter, 'ds_tensor')"),
+            ("data/libraries/datasets/b", "data._never_listed"),
         )
     ),
     (imports_form_no_circle, f"{TRAINING}/rounds/b.py", "if TYPING:\n    from .a import A"),

@@ -221,7 +221,7 @@ def compare(tool: str, file: Path, folder: Path) -> str:
     words = prepare(tool, config := yaml.safe_load(file.read_text()), folder)
     imported = ("torch._dynamo", "atoll.session.opening", "atoll.methods.auto.method")
     imported += ("transformers.models.llama.modeling_llama", "atoll.storage.checkpoint.write")
-    imported += (*IMPORTED[tool], "atoll.libraries.transformers.callback")
+    imported += (*IMPORTED[tool], "atoll.trainers.huggingface.callback")
     options = {"imported": imported, "cwd": folder}
     env = {**os.environ, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     env |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}

@@ -167,7 +167,7 @@ def measure(judge: Judge, folder: Path, run: dict[str, Any], options: str) -> di
     imported += (
         "trl.trainer.sft_trainer",
         "trl.trainer.dpo_trainer",
-        "atoll.libraries.transformers.callback",
+        "atoll.trainers.huggingface.callback",
     )
     imported += ("transformers.models.gpt_neox.modeling_gpt_neox", "torchao", "deepspeed")
     islands, link, *kill = [*run["job"].split(":"), ""] if run["job"] != "alone" else ("", "", "")

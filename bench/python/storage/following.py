@@ -28,8 +28,8 @@ import torch
 import zstandard
 
 import atoll
+from atoll.follower.part import Part
 from atoll.storage.checkpoint.write import Snapshot
-from atoll.storage.follower.part import Part
 from atoll.storage.publisher.series import Series
 from atoll.storage.publisher.stock import Traits
 from atoll.system.rates import parse_max_rate

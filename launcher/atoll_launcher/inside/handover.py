@@ -24,9 +24,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import Any, NoReturn
 
-from atoll.libraries.after_import import LIGHTNING, around
-from atoll.libraries.trl import vllm_servers
 from atoll.system import process_table
+from atoll.system.libraries.after_import import LIGHTNING, around
+from atoll.trainers.tools import vllm_servers
 from atoll_launcher.inside import refusals
 from atoll_launcher.inside.request import DONE, MARK, SOCKET, Launch
 

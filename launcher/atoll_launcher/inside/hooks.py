@@ -15,11 +15,10 @@ from types import MethodType
 from typing import Any
 
 import atoll
-from atoll.libraries import axolotl
-from atoll.libraries.after_import import LIGHTNING, AfterImport, around
-from atoll.libraries.huggingface_hub import guard_uploads
-from atoll.libraries.transformers.trackers import guard_trackers
-from atoll.libraries.trl import vllm_servers
+from atoll.system.libraries.after_import import LIGHTNING, AfterImport, around
+from atoll.trainers.tools import axolotl, vllm_servers
+from atoll.trainers.tools.huggingface_hub import guard_uploads
+from atoll.trainers.tools.trackers import guard_trackers
 from atoll_launcher.inside.refusals import megatron_hooks, refuse, refuse_megatron
 from atoll_launcher.inside.request import (
     ADOPTED,
@@ -126,7 +125,7 @@ class Trainers:
             self._widen(sys.modules["torch"].cuda.device_count())
         if not self._is_due(trainer.callback_handler.callbacks, trainer):
             return train(trainer, *args, **kwargs)
-        from atoll.libraries.transformers.callback import AtollCallback
+        from atoll.trainers.huggingface.callback import AtollCallback
 
         callback = self._made(AtollCallback, pushes=trainer.args.push_to_hub)
         with self.unedited.training():
@@ -137,7 +136,7 @@ class Trainers:
         caller = sys._getframe(2).f_globals["__name__"]
         is_trial = caller.startswith(("lightning.pytorch.tuner", "pytorch_lightning.tuner"))
         if not is_trial and self._is_due(trainer.callbacks, trainer):
-            from atoll.libraries.lightning.callback import AtollCallback
+            from atoll.trainers.lightning.callback import AtollCallback
 
             others = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)
             trainer.callbacks.insert(others, self._made(AtollCallback))
@@ -147,7 +146,7 @@ class Trainers:
 
     def backward(self, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Surrounds Accelerate's backward pass. A script with its line may warm up before it."""
-        if not (self.has_joined or "atoll.libraries.accelerate" in sys.modules):
+        if not (self.has_joined or "atoll.trainers.accelerate" in sys.modules):
             refuse(_WITHOUT_LINE)
         return backward(*args, **kwargs)
 

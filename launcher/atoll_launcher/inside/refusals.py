@@ -7,8 +7,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
-from atoll.libraries.after_import import around
 from atoll.session.exit_hook import EXIT_NO_RESTART
+from atoll.system.libraries.after_import import around
 
 _MEGATRON = (
     "Megatron keeps its weights where exchanges cannot reach them. DeepSpeed ZeRO and FSDP2 with "

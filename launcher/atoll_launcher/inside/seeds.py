@@ -7,8 +7,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from atoll.libraries.after_import import around
 from atoll.system import job_seed
+from atoll.system.libraries.after_import import around
 
 
 def seeding_hooks(has_joined: Callable[[], bool]) -> dict[str, Callable[[Any], None]]:

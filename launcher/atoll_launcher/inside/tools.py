@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from atoll.libraries import axolotl, llamafactory, swift
+from atoll.trainers.tools import axolotl, llamafactory, swift
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

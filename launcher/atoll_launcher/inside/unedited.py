@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import AtollError
-from atoll.libraries.after_import import around
+from atoll.system.libraries.after_import import around
 from atoll_launcher.inside.request import PUBLISHES
 from atoll_launcher.inside.wording import for_unedited
 

@@ -6,7 +6,8 @@ import json
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from atoll.storage.checkpoint import catalog, history
+from atoll.control.monitoring import stored_rounds as history
+from atoll.storage.checkpoint import catalog
 from atoll.storage.checkpoint.catalog import Checkpoint, LocatedPart
 from atoll.storage.checkpoint.manifest import Manifest
 from atoll.storage.checkpoint.read import PartEntry, problem_of

@@ -21,8 +21,8 @@ from atoll_launcher.units import parse_duration
 from atoll_launcher.watch.plain import scaled_bytes, warn
 
 if TYPE_CHECKING:
-    from atoll.storage.follower.folder import Folder
-    from atoll.storage.follower.versions import Follower, Version
+    from atoll.follower.folder import Folder
+    from atoll.follower.versions import Follower, Version
 
 _RETRY_S = 2.0
 
@@ -89,8 +89,8 @@ def follow(
         _, tls = enroll(token, island="", folder=tls or command_settings().tls_dir)
     address, identity = locate_job(address, tls)
     settings = command_settings(coordinator=address)
-    from atoll.storage.follower.folder import Folder
-    from atoll.storage.follower.versions import Follower
+    from atoll.follower.folder import Folder
+    from atoll.follower.versions import Follower
 
     logging.basicConfig(format="atoll: %(message)s")
     follower = Follower(settings, identity, every_s=every_s, dtype=dtype or "")

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import click
 
-from atoll.storage.checkpoint import catalog, history, marks, rollbacks
+from atoll.control.monitoring import stored_rounds as history
+from atoll.storage.checkpoint import catalog, marks, rollbacks
 from atoll.storage.checkpoint.storage import open_storage
 from atoll_launcher.exit_codes import ConfirmationRequired, LauncherError, NoJob
 from atoll_launcher.operating.commands import ANYWAY, WHY, with_consent
@@ -68,8 +69,8 @@ def _roll_back(url: str, to: int | None, skips: bool, anyway: bool) -> str:
             )
         lines = [rollbacks.lineage_of(checkpoint.manifest) for checkpoint in listed]
         last = rollbacks.generation(*root.folders(), *lines)
-        number = rollbacks.next_number(last, time.time())
-        rollbacks.apply(root, [rollbacks.Rollback(number, to, skips)])
+        number = history.next_number(last, time.time())
+        rollbacks.apply(root, [history.Rollback(number, to, skips)])
     aside = ", ".join(map(str, sorted({checkpoint.key[0] for checkpoint in later})))
     return f"the job will resume from round {to}; set aside: {aside}"
 

@@ -29,7 +29,7 @@ from atoll.data.probing import content_of, content_of_stream, rows_of
 from atoll.data.ranks import DataRank
 from atoll.data.shards.stream import Shards
 from atoll.errors import MisuseError
-from atoll.restoring.objects.stateful import seed_generator
+from atoll.model.objects.stateful import seed_generator
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from typing import Any
 
 from torch import Tensor
 
-from atoll.compat.fence import legacy
 from atoll.elastic import routes
 from atoll.elastic.checkpoints import WorkerCheckpoints, copy_initial_state, resume
 from atoll.elastic.device import HOST
@@ -57,6 +56,7 @@ from atoll.elastic.step import StepCommitter, compute
 from atoll.elastic.task import Task
 from atoll.elastic.transition import even_costs, first_layout, improve, require_fit
 from atoll.errors import GateClosed, NotFinite
+from atoll.system.compat.fence import legacy
 
 MAX_GATE_ATTEMPTS = 3
 """The error reaches the caller once the gate has rejected a layout this many times."""

@@ -1,4 +1,4 @@
-"""The interface of `outer=` for an island without a gateway. `atoll.compat.legacy`
+"""The interface of `outer=` for an island without a gateway. `atoll.legacy`
 implements it."""
 
 from __future__ import annotations

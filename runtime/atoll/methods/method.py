@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
-from atoll.compat.former_method import OWNERS
+from atoll.system.compat.former_method import OWNERS
 from atoll.training.rounds.entry import Entry
 from atoll.training.rounds.serving.projected import projected_changes
 from atoll.training.rounds.small_island import SmallIslandMethod

@@ -8,16 +8,16 @@ every H inner steps:                                  schedule     Blocking
     phi   = phi + delta
     theta = phi
 
-These parts compute it from one vector. The paper's form swaps two, and is in `atoll.compat.legacy`.
+These parts compute it from one vector. The paper's form swaps two, and is in `atoll.legacy`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from atoll.compat.fence import legacy
 from atoll.methods.committed_pairs import CommittedPairs, Drift
 from atoll.methods.method import Method, forwarded
+from atoll.system.compat.fence import legacy
 from atoll.training.rounds.engine import Rounds
 from atoll.training.rounds.timing.choose_schedule import choose_schedule
 

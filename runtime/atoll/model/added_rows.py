@@ -83,7 +83,7 @@ def _grown_in(model: torch.nn.Module) -> Iterator[tuple[str, tuple[torch.Tensor,
     owner: Any = next(pretrained, None) if frozen else None
     if owner is None:
         return
-    from atoll.libraries.transformers.configs import stored_config
+    from atoll.model.libraries.transformers.configs import stored_config
 
     if not (before := vocabulary_in(stored_config(owner.config))):
         return

@@ -17,26 +17,26 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from atoll.control.membership.steering import Order
+from atoll.control.monitoring.stored_rounds import LEARNING
 from atoll.control.progress.orders import logged
 from atoll.data import ledger as ledgers
 from atoll.errors import MismatchError
 from atoll.model.export.description import Description
+from atoll.model.objects.packed import Packed, unpacked
 from atoll.model.optimizers import stepped_by
 from atoll.model.tensors import local_of, parameters_of, wrapped_names
 from atoll.replicas import state as states
 from atoll.replicas.parallel import FaultTolerantDDP
 from atoll.replicas.script_state import ScriptState
 from atoll.restoring.inner_settings import InnerSettings
-from atoll.restoring.job.own_state import OwnState
-from atoll.restoring.objects.packed import Packed, unpacked
 from atoll.session.island_checkpoints import Held
-from atoll.storage.checkpoint.history import LEARNING
 from atoll.storage.checkpoint.other_layout import StoredPart, by_name, fill
 from atoll.storage.checkpoint.pieces import pieces_of
 from atoll.storage.checkpoint.read import Targets
 from atoll.storage.checkpoint.write import Snapshot
 from atoll.training.job.resuming import AUTHOR
-from atoll.training.job.saved_state import SavedState
+from atoll.training.restoring.own_state import OwnState
+from atoll.training.restoring.saved_state import SavedState
 from atoll.transport.state.budget import ReusableBuffer
 from atoll.transport.state.lease import Lease
 

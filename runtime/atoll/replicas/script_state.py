@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from atoll.replicas.state import model_tensors
-from atoll.restoring.job.loop_state import LoopState
 from atoll.restoring.kept import (
     KeptObjects,
     load_numbers,
@@ -22,6 +21,7 @@ from atoll.restoring.kept import (
     snapshot_from,
 )
 from atoll.session.session import Session
+from atoll.training.restoring.loop_state import LoopState
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from atoll.errors import MismatchError, MisuseError
+from atoll.model.objects.packed import dtype_of, shard_like
 from atoll.model.optimizers import stepped_by, undo_casts
 from atoll.model.tensors import buffers_of, local_of, parameters_of
 from atoll.replicas import schedule
-from atoll.restoring.objects.packed import dtype_of, shard_like
 from atoll.storage.checkpoint.other_layout import OtherLayout
 from atoll.transport.collectives.tensors import dtype_name
 from atoll.transport.state.manifest import Manifest

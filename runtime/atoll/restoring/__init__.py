@@ -5,9 +5,8 @@ script_loops, draws      its place in its loops, and its random numbers
 kept, kept_variables     what it names in `keep=` and `Session.keep`
 found, loop_numbers      what it does not name; `fingerprints` tells what still differs
 schedules, inner_settings, unkept_schedule      its learning-rate schedules
-objects/                 the state of one object as JSON and bytes
-job/                     sends all this to joiners and checkpoints; start at `loop_state`
-trainers/                the same for a trainer and its callbacks
+
+`atoll.training.restoring` sends all this to joiners and checkpoints; start at its `loop_state`.
 """
 
 import logging

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from atoll.errors import MismatchError
-from atoll.restoring.objects.packed import ALIGNMENT, Packed, unpacked
-from atoll.restoring.objects.stateful import LOAD_ERRORS, stateful_of
+from atoll.model.objects.packed import ALIGNMENT, Packed, unpacked
+from atoll.model.objects.stateful import LOAD_ERRORS, stateful_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

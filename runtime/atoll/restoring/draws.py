@@ -151,7 +151,7 @@ def _saved() -> Saved:
 
 def _reseed(stream: str, mark: int) -> None:
     """Seeds each generator by its own state and the stream's name."""
-    from atoll.restoring.objects.stateful import reseed
+    from atoll.model.objects.stateful import reseed
 
     for generator in generators():
         reseed(generator, stream, upper=mark)

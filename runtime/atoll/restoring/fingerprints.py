@@ -21,9 +21,9 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, Dataset
 
+from atoll.model.objects.stateful import has_state, is_generator, memory_of
 from atoll.model.tensors import try_sample
 from atoll.restoring import frames
-from atoll.restoring.objects.stateful import has_state, is_generator, memory_of
 
 _SCALARS = (type(None), int, float, str, bytes, np.generic)
 _ARRAYS = (torch.Tensor, np.ndarray)

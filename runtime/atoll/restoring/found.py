@@ -21,13 +21,13 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils._pytree import tree_map
 
 from atoll.data.generators import Saved
+from atoll.model.objects.stateful import LOAD_ERRORS, is_generator, stateful_of
 from atoll.model.optimizers import stepped_by, unwrapped
 from atoll.model.tensors import local_of
 from atoll.restoring import frames, schedules
 from atoll.restoring.draws import generators
 from atoll.restoring.inner_settings import settings_of_schedule
 from atoll.restoring.kept_variables import State
-from atoll.restoring.objects.stateful import LOAD_ERRORS, is_generator, stateful_of
 
 Path = tuple[Any, ...]
 """It begins with the name of a scope, and goes on with that of a variable."""

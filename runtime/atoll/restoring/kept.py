@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 
 from atoll import errors
+from atoll.model.objects.packed import SLICE, Packed, Unsendable, unpacked
+from atoll.model.objects.stateful import LOAD_ERRORS, stateful_of
+from atoll.model.objects.stored_objects import rebuilt, rebuilt_optimizer
 from atoll.model.optimizers import trained_by
 from atoll.model.tensors import local_of
-from atoll.restoring.objects.packed import SLICE, Packed, Unsendable, unpacked
-from atoll.restoring.objects.stateful import LOAD_ERRORS, stateful_of
-from atoll.restoring.objects.stored_objects import rebuilt, rebuilt_optimizer
 from atoll.system.accelerator import host_memory
 
 if TYPE_CHECKING:
-    from atoll.restoring.objects.stored_objects import Saved
+    from atoll.model.objects.stored_objects import Saved
 
 logger = logging.getLogger(__name__)
 

@@ -27,11 +27,11 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from atoll.errors import MisuseError
+from atoll.model.objects.packed import Packed, Unsendable, shard_like
+from atoll.model.objects.stateful import BesideModel, has_state, memory_of, stateful_of
 from atoll.model.tensors import local_of
 from atoll.restoring import frames
 from atoll.restoring.frames import SEQUENCES, UNBOUND, parts_of
-from atoll.restoring.objects.packed import Packed, Unsendable, shard_like
-from atoll.restoring.objects.stateful import BesideModel, has_state, memory_of, stateful_of
 
 State = dict[str, Any]
 """It has a "value", a "state" from `state_dict()`, "attributes" or "items". The last two hold

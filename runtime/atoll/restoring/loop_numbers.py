@@ -29,10 +29,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from atoll.model.objects.packed import dtype_of
 from atoll.model.tensors import try_sample
 from atoll.restoring import frames
 from atoll.restoring.found import MOST_ITEMS, Path, walk
-from atoll.restoring.objects.packed import dtype_of
 
 _MOST_IN_LIST = 4096
 """Packing a longer list would take more than 10 ms in each round."""

@@ -107,7 +107,7 @@ class Checkpointable(Protocol):
     def restored_own(self) -> None:
         """Adopts the filled own state. Raises MismatchError if it does not fit."""
 
-    # --- `atoll.compat.former_protocols` supplies these for a program's own state -----------------
+    # --- `atoll.system.compat.former_protocols` supplies these for a program's own state ----------
 
     def hold(self) -> Held | None:
         """Returns what saves the last round when the job is stopped, if the state has that."""

@@ -12,7 +12,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from atoll import errors
-from atoll.compat.former_protocols import complete_method, complete_state
 from atoll.control.membership.messages import CAN_REGROUP, MAX_NOTICE, PeerId
 from atoll.control.trust.exposure import is_loopback
 from atoll.data import ledger as ledgers
@@ -31,6 +30,7 @@ from atoll.session.metrics import set_if_known
 from atoll.session.progress import AttachedMethod, MethodState
 from atoll.storage.checkpoint.peek import stored_values
 from atoll.system.accelerator.given import check_given
+from atoll.system.compat.former_protocols import complete_method, complete_state
 from atoll.system.config import SessionSettings, parse_address, parse_addresses
 from atoll.transport.state.holders import HolderTracker
 from atoll.transport.state.sync import SharedState, StateSync, served_values

@@ -1,8 +1,400 @@
-"""A training loop with Accelerate as an island of a job."""
+"""A training loop with Accelerate as an island of a job.
 
-from atoll.libraries import releases
-from atoll.libraries.accelerate import IslandLoader, on_island
+    model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
+    loader = on_island(accelerator, model, optimizer, loader, epochs=3)
 
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from accelerate.utils import send_to_device
+from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
+from torch.nn.parallel import DistributedDataParallel
+
+from atoll.data.batches import Limits
+from atoll.data.ranks import DataRank, data_rank_of
+from atoll.data.spare import spare_batches
+from atoll.errors import MisuseError
+from atoll.model.objects.packed import Packed, Unsendable
+from atoll.model.optimizers import unwrapped
+from atoll.restoring import frames
+from atoll.restoring.script_loops import bound
+from atoll.system.libraries import releases
+from atoll.system.libraries.overrides import Overrides
+from atoll.trainers.loaders import data_of, note_tokenizer, reseed
+from atoll.trainers.rounds import Divide, TrainerRounds
+
+if TYPE_CHECKING:
+    import torch
+    from accelerate import Accelerator
+
+    from atoll.data.sites.private import Private
+    from atoll.methods.method import Method
+    from atoll.restoring.kept_variables import KeptVariable
+
+logger = logging.getLogger(__name__)
 releases.require(releases.ACCELERATE)
 
-__all__ = ["IslandLoader", "on_island"]
+_POSITION_FILE = "atoll.json"
+_WORDS = {
+    "calls": "{}",
+    "count": "",
+    "steps": "{}.rounds.steps_done",
+    "leaving": "{}.rounds.session.leaving",
+}
+"""What a warning advises, with the script's name for its loader."""
+
+
+def on_island(
+    accelerator: Accelerator,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: Any,
+    method: type[Method] | None = None,
+    *,
+    epochs: int | None = None,
+    steps: int | None = None,
+    rounds: int | None = None,
+    seed: int = 0,
+    private: bool | Private | None = None,
+    divide: Divide = True,
+    settings: Mapping[str, object] | None = None,
+    **options: Any,
+) -> IslandLoader:
+    """Returns the loader to train with. Model, optimizer and loader must have been prepared.
+
+    The island joins the job when the first loop over it begins. Prepared schedules follow the job,
+    and `save_state` and `load_state` include its position. It ends with the job's parameters.
+
+    Args:
+        method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `rounds`
+            or `options`, unless one of those is only Auto's.
+        epochs: The job's passes. The k-th loop gives this process's batches of the k-th pass.
+        steps: In place of `epochs`, the job's optimizer steps. One loop gives all their batches.
+        rounds: Ends the job after this many rounds, if its end would come later.
+        seed: Seeds the order of the samples.
+        private: Whether each site has its own data, as in `Session.batches`. By default that is
+            told from the content, with a warning if it differs.
+        divide: Whether the islands divide the trainer's batch, so that the job takes the steps
+            that it takes alone. "accumulation" keeps each process's batch whole, and False
+            gives every island the whole batch. A job that has begun keeps dividing, or not.
+        settings: Passed to `atoll.join`.
+        options: Passed to the method, for example `sync_every`.
+
+    Raises:
+        MisuseError: An argument is invalid, or the accelerator's plugin cannot work on an island.
+    """
+    check_accelerator(accelerator)
+    if (epochs is None) == (steps is None) or (epochs or steps or 0) < 1:
+        raise MisuseError(f"give the job's length in epochs or in steps, not {epochs=}, {steps=}")
+    if not hasattr(optimizer, "gradient_state"):
+        raise MisuseError("pass the optimizer that accelerator.prepare has returned")
+    unwrapped_if_alone(model)
+    loop = TrainerRounds(
+        method, rounds=rounds, private=private, divide=divide, settings=settings, options=options
+    )
+    return IslandLoader(loop, accelerator, model, optimizer, loader, (epochs, steps), seed)
+
+
+class IslandLoader:
+    """Yields a process's batches on its device. Other attributes are the prepared loader's."""
+
+    def __init__(
+        self,
+        rounds: TrainerRounds,
+        accelerator: Accelerator,
+        model: torch.nn.Module,
+        optimizer: Any,
+        loader: Any,
+        length: tuple[int | None, int | None],
+        seed: int,
+    ) -> None:
+        self.rounds = rounds
+        """Gives the job's `method`, `session`, `steps_done` and `total_steps` during training."""
+        self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
+        self._loader, (self._epochs, self._steps), self._seed = loader, length, seed
+        self._overrides, self._loops = Overrides(), 0
+        self._loss: torch.Tensor | None = None
+        self._resumed: dict[str, Any] | None = None
+        self._variables: list[KeptVariable] = []
+        self._has_begun, self._entries = False, -1
+        schedules = self._schedules
+        rounds.note_schedules(one.scheduler for one in schedules if one.step_with_optimizer)
+        accelerator.register_save_state_pre_hook(self._save)
+        accelerator.register_load_state_pre_hook(self._load)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("sampler", "batch_sampler"):
+            raise MisuseError(
+                "the job decides which samples come next: leave out skip_first_batches, and loop "
+                "over all epochs from 0. Those that are complete give no batch"
+            )
+        return getattr(vars(self).get("_loader"), name)
+
+    def keep(self, *names: str) -> None:
+        """Saves and restores variables of the script, as `Session.keep` does."""
+        if self.rounds.is_training:
+            self.rounds.session.keep(*names)
+        else:
+            self._variables += bound(names)
+
+    def epochs(self) -> Iterator[int]:
+        """Yields the job's epochs from its present one on, as `Session.epochs` does."""
+        self._begin()
+        rounds = self.rounds
+        while rounds.is_training and not rounds.session.wind_down.has_halted:
+            script = rounds.session.script
+            if (start := script.next_epoch(self._epochs or 1, self._loops)) is None:
+                break
+            self._loops = start.passes
+            rounds.session.draws.skip_to(f"pass {start.passes}")
+            yield start.epoch
+            script.after_epoch()
+        self.close()
+
+    def __iter__(self) -> Iterator[Any]:
+        self._begin()
+        self._loops += 1
+        rounds, batches = self.rounds, self._batches()
+        if not rounds.is_training:
+            return
+        session, script = rounds.session, rounds.session.script
+        if rounds.feeds:
+            limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
+            script.after_epoch()
+            script.begin(limits, counts_passes=not self._steps)
+            # A small island's method has it for all its shard groups.
+            restore = getattr(
+                rounds.method, "restore_model", rounds.method.rounds_feed.restore_model
+            )
+            batches = script.following(batches, restore, self._spare)
+            session.draws.enter()
+        for batch in batches:
+            if rounds.feeds and self._entries != session.comeback.count and not script.is_repeating:
+                self._entries = session.comeback.count
+                rounds.move_anew()
+            yield batch
+        if rounds.feeds and rounds.is_training:
+            session.draws.leave(f"pass {self._loops}")
+        if rounds.over and not script.is_behind:
+            self.close()
+
+    def _batches(self) -> Iterator[Any]:
+        rounds = self.rounds
+        while not rounds.over and (self._steps or rounds.epoch < self._loops):
+            for batch in rounds.batches() if rounds.feeds else self._loader:
+                if rounds.own_step and not rounds.step_shape.index:
+                    self._accelerator.gradient_accumulation_steps = rounds.own_step.accumulate
+                    self._accelerator.step = 0
+                yield send_to_device(batch, self._accelerator.device)
+                if rounds.over:
+                    break
+                rounds.moves_schedules = True  # The script has stepped them.
+                rounds.look()
+            rounds.epoch += not rounds.feeds
+            if rounds.feeds and rounds.is_training and not self._steps:
+                rounds.commit()  # An outage could otherwise undo the code after the epoch.
+
+    def _spare(self) -> Iterator[Any]:
+        for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
+            yield send_to_device(batch, self._accelerator.device)
+        self.rounds.moves_schedules = True
+
+    def close(self) -> None:
+        """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent.
+
+        Raises MisuseError if the script has only seen epochs that the job had completed before.
+        """
+        rounds = self.rounds
+        self._overrides.close()
+        script = rounds.session.script if rounds.is_training and not rounds.over else None
+        if script is not None and (script.is_behind or (not self._loops and rounds.epoch)):
+            error = script.why_unfinished() if script.has_epochs else None
+            error = error or MisuseError(
+                f"the script stops in epoch {self._loops}, and the job is in epoch "
+                f"{rounds.epoch + 1}. Completed epochs give no batch, so they look like no "
+                f"progress in {script.line}; {script.use_epochs}"
+            )
+            rounds.end(self._model, error)
+            raise error
+        rounds.end(self._model)
+
+    @property
+    def _schedules(self) -> list[Any]:
+        """The accelerator also keeps those of the script's earlier trainings."""
+        own = (self._optimizer, self._optimizer.optimizer, unwrapped(self._optimizer))
+        every = self._accelerator._schedulers
+        return [one for one in every if getattr(one.scheduler, "optimizer", own[0]) in own]
+
+    def _registered(self) -> dict[str, object]:
+        """Returns what `save_state` would save beside the model, its optimizer and schedules."""
+        accelerator = self._accelerator
+        objects = {
+            f"registered object {at}": one for at, one in enumerate(accelerator._custom_objects)
+        }
+        objects |= {} if accelerator.scaler is None else {"scaler": accelerator.scaler}
+        known = [self._model, self._optimizer, self._loader, self, *self._schedules]
+        known += [one.scheduler for one in self._schedules]
+        kept = {}
+        for name, one in objects.items():
+            try:
+                if all(one is not other for other in known):
+                    Packed(one.state_dict())
+                    kept[name] = one
+            except Unsendable as error:
+                logger.warning("a restart will not restore the %s: %s", type(one).__name__, error)
+        return kept
+
+    def _begin(self) -> None:
+        if self._has_begun:
+            return
+        accelerator, rounds, self._has_begun = self._accelerator, self.rounds, True
+        accumulate, schedules = accelerator.gradient_accumulation_steps, self._schedules
+        part = data_rank_in(accelerator)
+        note_tokenizer(self._model, self._loader)
+        data = data_of(self._loader, part, accumulate=accumulate, seed=self._seed)
+        # A loop that accumulates nothing may do at every batch what belongs to a step.
+        self._data = data = data.limited(is_free=accumulate > 1)
+        self._accumulate = accumulate
+        self._overrides.callback(setattr, accelerator, "gradient_accumulation_steps", accumulate)
+        batches = len(self) if data.length or hasattr(data.dataset, "__len__") else 0
+        rounds.begin(
+            self._model,
+            self._optimizer.optimizer,
+            steps=self._steps or math.ceil(batches / accumulate) * (self._epochs or 0),
+            epochs=self._epochs,
+            data=data,
+            resumed=self._resumed,
+            schedules=[one.scheduler for one in schedules],
+            keep=self._registered(),
+        )
+        script = rounds.session.script
+        held = (frames.parts_of(one) for one in frames.scopes_of(frames.script_frames()).values())
+        name = next((key for one in held for key, value in one.items() if value is self), "loader")
+        script.words = {key: text.format(name) for key, text in _WORDS.items()}
+        if variables := self._variables:
+            self._variables = []
+            script.keep(variables)
+            due = script.due
+            if self._resumed and rounds.method.rounds.has_share and not (due and due.number):
+                logger.warning(
+                    "the job goes on from load_state, which does not have %s; put them into an "
+                    "object for accelerator.register_for_checkpointing, or leave load_state out",
+                    ", ".join(one.name for one in variables),
+                )
+        script.data += self, self._loader, accelerator
+        if not rounds.feeds:
+            reseed(self._loader, rounds.seed(self._seed))
+        for one in schedules:
+            if one.step_with_optimizer:
+                is_once = one.split_batches or isinstance(one, DeepSpeedSchedulerWrapper)
+                rate = 1 if is_once else accelerator.num_processes
+                rounds.catch_up(one.scheduler, rate=rate)
+                rounds.method.rounds.script.loop.state.leave_alone(one)
+        accelerator.step = 0  # A resumed round begins with a whole optimizer step.
+        self._overrides.wrap(accelerator, "backward", self._backward)
+        self._overrides.wrap(accelerator, "end_training", self._end_training)
+        self._overrides.wrap(self._optimizer, "step", self._step)
+
+    def _backward(self, backward: Callable[..., None], loss: torch.Tensor, **kwargs: Any) -> None:
+        own = self.rounds.own_step
+        if own and own.accumulate != self._accumulate and not self._accelerator.step:
+            raise MisuseError(
+                f"this island's step has {own.accumulate} batches and not {self._accumulate}, but "
+                "the loop counts them by itself; put its body under `with accelerator."
+                "accumulate(model):`, or pass divide=False to on_island"
+            )
+        backward(loss, **kwargs)
+        self._loss = loss.detach() + (0.0 if self._loss is None else self._loss)
+
+    def _step(self, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        step(*args, **kwargs)
+        if self._accelerator.sync_gradients:
+            loss, self._loss = self._loss, None
+            batches = self._accelerator.gradient_accumulation_steps
+            self._accelerator.gradient_accumulation_steps = self._accumulate
+            self._accelerator.step = 0
+            self.rounds.moves_schedules = False
+            goes_on = self.rounds.step(None if loss is None else loss / batches)
+            if not (goes_on or self._is_stored_after_body):
+                self.close()  # Many scripts leave their loop after the last step.
+
+    @property
+    def _is_stored_after_body(self) -> bool:
+        """Whether the island must leave, and a restart needs the rest of this step."""
+        session = self.rounds.session if self.rounds.is_training else None
+        return bool(session and session.wind_down.is_agreed and session.script.is_before_tail)
+
+    def _end_training(self, end: Callable[[], None]) -> None:
+        self.close()
+        end()
+
+    def _save(self, models: object, weights: object, folder: str) -> None:
+        if self.rounds.is_training and self._accelerator.sync_gradients:
+            self.rounds.commit()
+        if self._has_begun and self._accelerator.is_main_process:
+            Path(folder, _POSITION_FILE).write_text(json.dumps(self.rounds.state(tensors=False)))
+
+    def _load(self, models: object, folder: str) -> None:
+        if (path := Path(folder, _POSITION_FILE)).exists():
+            self._resumed = json.loads(path.read_text())
+
+
+def check_accelerator(accelerator: Accelerator) -> None:
+    """Raises MisuseError if the accelerator keeps the weights where no method can reach them."""
+    kind = accelerator.distributed_type.value
+    if kind in ("MEGATRON_LM", "XLA"):
+        raise MisuseError(
+            f"{kind} keeps its own copy of the weights, which exchanges would not reach; use DDP, "
+            "FSDP2 or DeepSpeed inside an island"
+        )
+    if accelerator.num_processes == 1 < int(os.environ.get("WORLD_SIZE", "1")):
+        logger.warning(
+            "Accelerate has not connected this island's processes, so each takes all of the "
+            "island's batches and none averages its gradients; on CPUs, set ACCELERATE_USE_CPU=1"
+        )
+
+
+def unwrapped_if_alone(model: Any) -> Any:
+    """Returns the script's own model if DDP wraps it for a single process, and makes the wrapper
+    act like it. Accelerate adds one whenever LOCAL_RANK is set, as it is on every island."""
+    wrapper = getattr(model, "_orig_mod", model)  # torch.compile
+    if type(wrapper) is DistributedDataParallel and wrapper.process_group.size() == 1:
+        wrapper.reducer._remove_autograd_hooks()
+        vars(wrapper).update(reducer=None, logger=None)  # Its buckets are as large as the model.
+        wrapper.__class__ = _Alone
+    return model.module if type(model) is _Alone else model
+
+
+class _Alone(DistributedDataParallel):
+    """Reduces nothing, so unused parameters do no harm, and has its model's attributes."""
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self.module(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            return getattr(super().__getattr__("module"), name)
+
+
+def data_rank_in(accelerator: Accelerator, *, together: int = 1) -> DataRank:
+    """Returns this process's part of a batch. Without a mesh, `together` processes share one."""
+    if (mesh := getattr(accelerator, "torch_device_mesh", None)) is not None:
+        return data_rank_of(mesh)
+    return DataRank(
+        index=accelerator.process_index // together, count=accelerator.num_processes // together
+    )

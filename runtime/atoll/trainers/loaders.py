@@ -23,6 +23,7 @@ from atoll.data import content as contents
 from atoll.data.batch_cut import Cut
 from atoll.data.batches import StepShape
 from atoll.data.generators import undisturbed
+from atoll.data.libraries import mosaic
 from atoll.data.probing import content_of, content_of_stream
 from atoll.data.ranks import WHOLE, DataRank
 from atoll.data.samplers import (
@@ -40,7 +41,6 @@ from atoll.data.shards.stream import Adapted
 from atoll.data.sources.by_process import own_batches
 from atoll.data.sources.loops import announce
 from atoll.data.sources.reading import WORKER_OPTIONS, Reading
-from atoll.libraries import mosaic
 from atoll.model.export.description import export_with, has_companions
 from atoll.restoring.frames import is_of_script, variables_of
 

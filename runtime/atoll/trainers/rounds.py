@@ -34,18 +34,18 @@ from atoll.data.samplers import check_length, set_epoch
 from atoll.data.shards.source import sources_of
 from atoll.data.sites.batches import RoundBegins, Steering
 from atoll.data.sites.private import Private, options_of
-from atoll.libraries.adalora import pruning_of
-from atoll.libraries.deepspeed.accumulation import accumulate
-from atoll.libraries.overrides import Overrides
+from atoll.model.libraries.adalora import pruning_of
+from atoll.model.libraries.deepspeed.accumulation import accumulate
+from atoll.model.objects.stateful import stateful_of
 from atoll.restoring.draws import generators
 from atoll.restoring.kept import LOADED
-from atoll.restoring.objects.stateful import stateful_of
 from atoll.restoring.schedules import counts_steps, rates_of, schedules_in, set_rates
-from atoll.restoring.trainers.kept_state import KeptState, Part, Values
-from atoll.restoring.trainers.schedules import MovableSchedule, rates_part
 from atoll.storage.checkpoint.peek import stored_method
-from atoll.trainers import final_model
+from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.loaders import TrainerData, TrainerStep, gathered
+from atoll.trainers.state import final_model
+from atoll.trainers.state.kept_state import KeptState, Part, Values
+from atoll.trainers.state.schedules import MovableSchedule, rates_part
 from atoll.trainers.thawing import thawed
 from atoll.training.job.adoption import adopt
 

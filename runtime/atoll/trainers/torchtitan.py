@@ -1,5 +1,267 @@
-"""torchtitan's Trainer as an island of a job."""
+"""torchtitan's Trainer as an island of a job.
 
-from atoll.libraries.torchtitan import on_island
+    from torchtitan.train import Trainer, main
 
-__all__ = ["on_island"]
+    main(on_island(Trainer))        # 0.2
+    on_island(Trainer); main()      # from 0.3 on
+
+This module does not import torchtitan; the caller passes the trainer's class.
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from atoll import errors
+from atoll.data.batch_cut import Cut
+from atoll.data.shards.ledger import all_items
+from atoll.data.shards.source import Shards
+from atoll.system.libraries.overrides import Overrides
+from atoll.trainers.loaders import TrainerData, gathered, whole_batches
+from atoll.trainers.rewinding import RewindingLoader, joined
+from atoll.trainers.rounds import Divide, TrainerRounds
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll.data.sites.private import Private
+    from atoll.methods.method import Method
+
+
+def on_island(
+    trainer: type[Any],
+    method: type[Method] | None = None,
+    *,
+    rounds: int | None = None,
+    private: bool | Private | None = None,
+    divide: Divide = True,
+    settings: Mapping[str, object] | None = None,
+    **options: Any,
+) -> type[Any]:
+    """Returns a subclass of a torchtitan trainer that runs as an island.
+
+    From torchtitan 0.3 on, the trainer's `Config` builds that subclass afterwards. Islands with the
+    same loader divide its batches. The step, the schedule and checkpoints are the job's, and the
+    model ends with the job's parameters. An instance exposes `rounds.method` and `rounds.session`.
+
+    The model must have one part and one optimizer, so pipelines and optimizer steps in backward are
+    not supported.
+
+    Args:
+        trainer: torchtitan's Trainer or a subclass of it.
+        method: The method's class. Defaults to `atoll.Auto`, or to `atoll.DiLoCo` with `rounds`
+            or `options`, unless one of those is only Auto's.
+        rounds: Ends the job after this many rounds, if the trainer's end comes later.
+        private: Whether each site has its own data, as in `Session.batches`. By default that is
+            told from the content, with a warning if it differs.
+        divide: Whether the islands divide the trainer's batch, so that the job takes the steps
+            that it takes alone. "accumulation" keeps each process's batch whole, and False
+            gives every island the whole batch. A job that has begun keeps dividing, or not.
+        settings: Passed to `atoll.join`.
+        options: Passed to the method, for example `sync_every`.
+
+    Raises:
+        MisuseError: An argument is invalid.
+    """
+    make_rounds = functools.partial(
+        TrainerRounds,
+        method,
+        rounds=rounds,
+        private=private,
+        divide=divide,
+        settings=settings,
+        options=options,
+    )
+    make_rounds()  # checks the arguments
+
+    class IslandTrainer(trainer):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self.rounds = make_rounds()
+            super().__init__(*args, **kwargs)
+
+        def train(self) -> None:
+            _Run(self, self.rounds).train(super().train)
+
+    IslandTrainer.__name__ = IslandTrainer.__qualname__ = trainer.__name__
+    if hasattr(getattr(trainer, "Config", None), "_owner"):
+        trainer.Config._owner = IslandTrainer
+    return IslandTrainer
+
+
+class _Run:
+    """One call of `train`. From 0.4 on, an engine holds what the trainer held before."""
+
+    def __init__(self, trainer: Any, rounds: TrainerRounds) -> None:
+        self._trainer, self._rounds = trainer, rounds
+        engine = self._engine = getattr(trainer, "engine", trainer)
+        self._optim = getattr(engine, "optim", engine)
+        self._step_name = "step" if engine is trainer else "num_completed_steps"
+        self._config = getattr(trainer, "job_config", None) or trainer.config
+        self._checkpointer: Any = getattr(engine, "checkpointer", None)
+        if not all(hasattr(self._checkpointer, name) for name in ("states", "_should_save")):
+            self._checkpointer = None
+        dimensions = getattr(engine, "parallel_dims", None) or engine.parallelism_context
+        mesh = dimensions.get_optional_mesh("loss")
+        self._processes_with_data = 1 if mesh is None else int(mesh.size())
+        loader = getattr(trainer, "dataloader", None)
+        self._loader = RewindingLoader(loader) if hasattr(loader, "state_dict") else None
+        self._overrides = Overrides()
+        self._losses: list[torch.Tensor] = []
+        self._drawn: list[Any] = []
+        self._saved_at = 0
+
+    def train(self, train: Callable[[], None]) -> None:
+        trainer, parts, inners = self._trainer, self._engine.model_parts, [*self._optim.optimizers]
+        if len(parts) != 1 or len(inners) != 1:
+            raise errors.MisuseError(
+                f"the model has {len(parts)} parts and {len(inners)} optimizers; an outer method "
+                "takes one of each: leave out pipeline_parallel_degree and early_step_in_backward"
+            )
+        with self._overrides as overrides:
+            for owner, name, wrapper in (
+                (trainer, "should_continue_training", self._should_continue),
+                (trainer, "train_step", self._train_step),
+                (trainer, "batch_generator", self._batch_generator),
+                (trainer, "microbatch_generator", self._batch_generator),
+                (trainer, "forward_backward_step", self._forward_backward),
+                (self._engine, "forward_backward", self._forward_backward),
+                (getattr(trainer, "validator", None), "validate", self._validate),
+                (self._checkpointer, "save", self._save),
+            ):
+                if hasattr(owner, name):
+                    overrides.wrap(owner, name, wrapper)
+            try:
+                train()
+            except BaseException as error:
+                self._rounds.end(parts[0], error)
+                raise
+        self._rounds.end(parts[0])
+
+    def _begin(self) -> None:
+        """Joins the job, when any checkpoint of the trainer's is loaded."""
+        rounds, steps = self._rounds, self._config.training.steps
+        step = self._saved_at = getattr(self._engine, self._step_name)
+        path = self._position_file(step)
+        saved = json.loads(gathered(path.read_text() if path and path.exists() else "{}")[0])
+        rounds.begin(
+            self._engine.model_parts[0],
+            next(iter(self._optim.optimizers)),
+            steps=steps,
+            epochs=1,  # torchtitan stops if its loader ends.
+            max_steps=steps,
+            data=self._data(saved),
+            resumed={"position": saved.get("position", step)} if step else None,
+        )
+        for schedule in self._optim.lr_schedulers:
+            rounds.catch_up(schedule)
+        if rounds.feeds and self._checkpointer is not None:
+            states = {**self._checkpointer.states, "dataloader": self._loader}
+            self._overrides.set(self._checkpointer, "states", states)
+
+    def _data(self, saved: Mapping[str, Any]) -> TrainerData | str:
+        if self._loader is None:
+            return "the trainer's loader has no state_dict"
+        excluded = getattr(self._checkpointer, "exclude_from_loading", ())
+        is_resumed = "batch" in saved and "dataloader" not in excluded
+        if self._saved_at:
+            self._loader.remember(saved["batch"] if is_resumed else 0)
+        data = whole_batches(Shards(self._loader.open, 1))
+        self._content = saved["content"] if is_resumed else data.content
+        arguments = {**data.arguments, "accumulate": self._trainer.gradient_accumulation_steps}
+        data = replace(data, content=self._content, arguments=arguments)
+        if not (rows := self._loader.rows_in_batch(self._config.training.local_batch_size)):
+            return data
+        in_rows = replace(
+            data,
+            dataset=Shards(functools.partial(self._loader.open, rows=rows), 1),
+            arguments=arguments | {"batch_size": rows, "collate": joined},
+            cut=Cut(is_free=True, noun="sequences for each process"),
+        )
+        return replace(data, in_rows=in_rows)
+
+    def _position_file(self, step: int) -> Path | None:
+        """A checkpoint with a further entry could not be loaded without atoll, so it lies
+        beside."""
+        folder = str(getattr(self._checkpointer, "folder", "://"))
+        return None if "://" in folder or not step else Path(folder, "atoll", f"{step}.json")
+
+    def _show_step(self) -> int:
+        setattr(self._engine, self._step_name, self._rounds.steps_done)
+        return self._rounds.steps_done
+
+    # --- around the trainer's methods -------------------------------------------------------------
+
+    def _should_continue(self, should_continue: Callable[[], bool]) -> bool:
+        rounds = self._rounds
+        if not rounds.is_training:
+            self._begin()
+        self._show_step()
+        if not should_continue():
+            rounds.stop()
+        if rounds.feeds and not self._drawn:  # The job may end while this island has no batch.
+            self._drawn += itertools.islice(self._own_batches(), 1)
+        step = self._show_step()
+        if self._checkpointer and self._saved_at < step == self._config.training.steps:
+            self._checkpointer.save(step, last_step=True)
+        return not rounds.over
+
+    def _own_batches(self) -> Iterator[Any]:
+        while not self._rounds.over:
+            yield from (
+                [self._drawn.pop()] if self._drawn else itertools.islice(self._rounds.batches(), 1)
+            )
+
+    def _batch_generator(self, generate: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
+        yield from generate(self._own_batches() if self._rounds.feeds else loader)
+
+    def _forward_backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = run(*args, **kwargs)
+        # torchtitan scales each loss to this process's part of the island's mean.
+        self._losses.append(getattr(result, "loss", result).detach() * self._processes_with_data)
+        return result
+
+    def _train_step(self, train_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        self._losses.clear()
+        with Overrides() as meanwhile:
+            if (own := self._rounds.own_step) is not None:
+                meanwhile.set(self._trainer, "gradient_accumulation_steps", own.accumulate)
+            train_step(*args, **kwargs)
+        self._rounds.step(sum(self._losses[1:], self._losses[0]) if self._losses else None)
+        self._show_step()
+
+    def _validate(self, validate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._rounds.chooses:
+            self._rounds.commit()
+        with self._rounds.paused("evaluating"):
+            return validate(*args, **kwargs)
+
+    def _save(self, save: Callable[..., Any], step: int, last_step: bool = False) -> Any:
+        rounds = self._rounds
+        if not self._checkpointer._should_save(step, last_step):
+            return save(step, last_step=last_step)
+        rounds.commit()
+        if rounds.has_left_in_round:
+            return None
+        self._saved_at, state = step, rounds.state(tensors=False)
+        roster = rounds.method.ledger.roster
+        if self._loader and roster and (reader := roster.reader(rounds.session.peer_id)):
+            (ledger,) = rounds.method.rounds.shared.stream.sources[roster.sources_of(reader.site)]
+            marks = (getattr(item, "mark", None) for item in all_items(ledger))
+            at = min((mark.at if mark else 0 for mark in marks), default=0)
+            at //= reader.plan.size // reader.plan.parts  # The marks may count rows.
+            while len(found := {*gathered(self._loader.mark(at))}) > 1:
+                at = min(found)
+            state |= {"batch": found.pop(), "content": self._content}
+        if (path := self._position_file(step)) and not rounds.session.shard:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(json.dumps(state))
+        with rounds.paused("saving"):
+            return save(step, last_step=last_step)

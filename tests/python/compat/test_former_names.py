@@ -15,10 +15,10 @@ import pytest
 import torch
 
 import atoll
-from atoll.compat.moved import MODULES, PACKAGES, present_name
-from atoll.compat.tables import ARGUMENTS, MEMBERS, RENAMED
 from atoll.elastic.outer import InterIslandDiLoCo
 from atoll.elastic.reference_run import ReferenceRun
+from atoll.system.compat.moved import MODULES, PACKAGES, present_name
+from atoll.system.compat.tables import ARGUMENTS, MEMBERS, RENAMED
 from atoll.transport.state.manifest import Manifest
 
 
@@ -63,7 +63,7 @@ def test_former_programs_of_the_launcher_run():
 def test_the_logger_of_a_former_package_covers_the_present_one(caplog):
     with caplog.at_level(logging.DEBUG, "atoll.checkpoint"):
         assert logging.getLogger("atoll.storage.checkpoint.site").isEnabledFor(logging.DEBUG)
-        assert not logging.getLogger("atoll.storage.follower").isEnabledFor(logging.DEBUG)
+        assert not logging.getLogger("atoll.follower").isEnabledFor(logging.DEBUG)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -3,8 +3,8 @@
 import torch
 
 import atoll
-from atoll.compat.former_protocols import complete_method, complete_state
 from atoll.storage.checkpoint.write import Snapshot
+from atoll.system.compat.former_protocols import complete_method, complete_state
 
 
 class Counter:

@@ -13,7 +13,7 @@ from simulated_job import Given, Job, Layout
 
 from atoll.data.shards.source import stream_of
 from atoll.data.sources.reading import Reading
-from atoll.libraries import releases
+from atoll.system.libraries import releases
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
 
@@ -60,8 +60,8 @@ def test_the_check_finds_an_attribute_that_a_stream_built_anew_lacks(
     kind, skipped, monkeypatch, caplog
 ):
     """Up to 4.5 that is the order of the files. Later releases get such an attribute here."""
+    from atoll.data.libraries.datasets import readers, trees
     from atoll.data.sources import reading
-    from atoll.libraries.datasets import readers, trees
 
     def built_anew(self, split, epoch):
         dataset = datasets.IterableDataset(trees.copied(self.tree), distributed=split)
@@ -112,7 +112,7 @@ def test_a_job_that_has_begun_with_one_shard_goes_on_so():
 
 
 def test_a_release_that_has_renamed_the_tree_is_read_by_all(monkeypatch):
-    from atoll.libraries.datasets import whole
+    from atoll.data.libraries.datasets import whole
 
     data = stream("generator", range(16), 24).shuffle(seed=42, buffer_size=20).skip(96)
     monkeypatch.setattr(releases, "missing", lambda _: "IterableDataset._ex_iterable")

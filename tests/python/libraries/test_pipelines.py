@@ -21,11 +21,11 @@ from simulated_job import Given, Job, Layout
 from atoll import errors
 from atoll.data.extent import extent_of
 from atoll.data.ledger import Ledger
+from atoll.data.libraries.datasets import cuts
 from atoll.data.shards.ledger import left_out
 from atoll.data.shards.source import stream_of
 from atoll.data.sources import reading
 from atoll.data.sources.reading import Reading
-from atoll.libraries.datasets import cuts
 from variants import full
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]

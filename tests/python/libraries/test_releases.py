@@ -10,10 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.libraries import releases, swift
-from atoll.libraries.after_import import AfterImport, around
-from atoll.libraries.overrides import Overrides
-from atoll.libraries.releases import Library, UnknownRelease
+from atoll.system.libraries import releases
+from atoll.system.libraries.after_import import AfterImport, around
+from atoll.system.libraries.overrides import Overrides
+from atoll.system.libraries.releases import Library, UnknownRelease
+from atoll.trainers.tools import swift
 
 INSTALLED = [*filter(releases.release_of, releases.LIBRARIES)]
 TRAINER = """
@@ -107,7 +108,8 @@ def test_the_main_road_loads_no_home_and_nothing_of_other_roads():
     code = "import atoll, sys; atoll.join, atoll.Auto; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "atoll.training.rounds.engine" in loaded
-    others = ("libraries", "trainers", "compat.former_auto", "compat.legacy", "data.shards.reader")
+    others = ("data.libraries", "model.libraries", "system.libraries", "trainers")
+    others += ("system.compat.former_auto", "legacy", "data.shards.reader")
     others += ("control.monitoring.board", "training.rounds.timing.quorum", "elastic", "replicas")
     assert [one for one in loaded if one.removeprefix("atoll.").startswith(others)] == []
 

@@ -13,8 +13,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.compat.legacy.pairs import BufferPool, PairSwap
 from atoll.errors import DeadlineExceeded, MisuseError
+from atoll.legacy.pairs import BufferPool, PairSwap
 from atoll.methods.gossip import check_stable, gamma_bound, groups, noloco_step, partners
 
 

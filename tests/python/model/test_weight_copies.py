@@ -9,9 +9,9 @@ from torch import nn
 
 import atoll
 from atoll.errors import MisuseError, TensorError
+from atoll.model.objects.packed import unpacked
 from atoll.model.tensors import local_of
 from atoll.model.undone import UndoCheck
-from atoll.restoring.objects.packed import unpacked
 from atoll.training.rounds.integrity import clear_if_broken
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from atoll.data.generators import Saved
+from atoll.model.objects.stateful import stateful_of
 from atoll.restoring.draws import Draws
-from atoll.restoring.objects.stateful import stateful_of
 
 
 @pytest.fixture(autouse=True)

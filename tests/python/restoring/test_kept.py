@@ -14,13 +14,13 @@ import pytest
 import torch
 
 import atoll
+from atoll.model.objects.packed import Packed, Unsendable, unpacked
 from atoll.restoring.kept import (
     LARGE_BYTES,
     KeptObjects,
     KeptSnapshot,
     snapshot_from,
 )
-from atoll.restoring.objects.packed import Packed, Unsendable, unpacked
 
 S = torch.optim.lr_scheduler
 

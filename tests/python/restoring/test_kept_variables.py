@@ -18,10 +18,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.errors import MisuseError
+from atoll.model.objects.packed import Packed, unpacked
+from atoll.model.objects.stateful import memory_of
 from atoll.restoring import frames
 from atoll.restoring.kept_variables import Elsewhere
-from atoll.restoring.objects.packed import Packed, unpacked
-from atoll.restoring.objects.stateful import memory_of
 from atoll.restoring.script_loops import bound
 
 Pair = collections.namedtuple("Pair", "left right")

@@ -99,7 +99,7 @@ def test_a_plateau_is_kept_beside_the_scripts_own_objects(tmp_path):
 def test_processes_that_accelerate_has_not_connected_are_named(processes, monkeypatch, caplog):
     from accelerate import Accelerator
 
-    from atoll.libraries.accelerate import check_accelerator
+    from atoll.trainers.accelerate import check_accelerator
 
     accelerator = Accelerator(cpu=True)
     monkeypatch.setenv("WORLD_SIZE", str(processes))

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import torch
 
-from atoll.restoring.trainers.attributes import undeclared
-from atoll.restoring.trainers.kept_state import LOST
+from atoll.trainers.state.attributes import undeclared
+from atoll.trainers.state.kept_state import LOST
 
 
 class Callback:

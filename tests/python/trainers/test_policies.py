@@ -11,9 +11,9 @@ from trainer_island import digest_of, make_model, policy_trainer, prompts_of
 from trainer_job import needs
 
 from atoll.data.journal import audit
-from atoll.libraries.overrides import Overrides
-from atoll.libraries.trl.state import TrlState
+from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.trl.state import TrlState
 from variants import full
 
 pytestmark = needs("transformers", "accelerate", "trl")

@@ -12,11 +12,11 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from atoll.data.content import difference
 from atoll.data.ranks import WHOLE
-from atoll.libraries.swift import plain_loader
-from atoll.restoring.trainers.schedules import MovableSchedule
 from atoll.trainers.loaders import data_of
 from atoll.trainers.rewinding import RewindingLoader
 from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.state.schedules import MovableSchedule
+from atoll.trainers.tools.swift import plain_loader
 
 ROWS = list(range(24))
 

@@ -12,8 +12,9 @@ import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
+from atoll.control.monitoring import stored_rounds as history
 from atoll.errors import AtollError
-from atoll.storage.checkpoint import catalog, history
+from atoll.storage.checkpoint import catalog
 from atoll.storage.checkpoint.folders import training_folder
 from atoll.storage.checkpoint.status import SaveStatus
 from atoll_launcher import exit_codes

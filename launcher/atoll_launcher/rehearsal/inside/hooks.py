@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from atoll.libraries.after_import import AfterImport, around
+from atoll.system.libraries.after_import import AfterImport, around
 from atoll_launcher.rehearsal.inside.recorder import Recorder
 from atoll_launcher.rehearsal.inside.writes import Writes
 from atoll_launcher.rehearsal.places import STACK_SIGNAL, Places

@@ -14,11 +14,11 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from atoll.control.membership.steering import Order
+from atoll.control.monitoring import stored_rounds as history
 from atoll.control.monitoring.health import Health
+from atoll.control.monitoring.stored_rounds import StoredRounds
 from atoll.control.rpc.term import Term
 from atoll.errors import MisuseError
-from atoll.storage.checkpoint import history, rollbacks
-from atoll.storage.checkpoint.history import StoredRounds
 
 AUTOMATIC = "ATOLL_ROLLBACKS"
 """The author of automatic rollbacks."""
@@ -55,7 +55,7 @@ class Rollbacks:
         to = history.target(stored, to, skips, rise.began.round if rise and is_rising else None)
         self._restart_all(term.machine.islands)
         last = max(self._last_number(term), stored.generation)
-        self._last = rollbacks.next_number(last, time.time())
+        self._last = history.next_number(last, time.time())
         return replace(order, values={"to": to, "skip_data": skips}, unix_s=self._last)
 
     def watch(self, term: Term) -> None:
@@ -78,7 +78,7 @@ class Rollbacks:
                 term.post(self.begin(term, order))
 
     def _last_number(self, term: Term) -> int:
-        ordered = rollbacks.ordered_in(term.machine.steering[0])
+        ordered = history.ordered_in(term.machine.steering[0])
         return max([self._last, *(rollback.number for rollback in ordered)])
 
 

@@ -71,16 +71,16 @@ def stream_of(data: Any, reading: Reading) -> Shards | ShardMixture:
         return data
     if reading.is_released:
         if callable(getattr(data, "shard", None)) and hasattr(data, "num_shards"):
-            from atoll.libraries.datasets import whole
+            from atoll.data.libraries.datasets import whole
 
             return whole.as_released(data)
     elif type(data) is getattr(sys.modules.get("datasets"), "IterableDataset", None):
-        from atoll.libraries.datasets import streams
+        from atoll.data.libraries.datasets import streams
 
         sources, weights = streams.sources_of(data, reading)
         return sources[0] if len(sources) == 1 else ShardMixture(sources, weights)
     elif "webdataset" in sys.modules:
-        from atoll.libraries import webdataset
+        from atoll.data.libraries import webdataset
 
         if webdataset.is_known(data):
             return webdataset.shards_of(data, reading)

@@ -16,6 +16,7 @@ from atoll import errors
 from atoll.data.agreement import Gather, Topic, first_value
 from atoll.data.content import difference
 from atoll.data.generators import undisturbed
+from atoll.data.libraries import mosaic
 from atoll.data.probing import content_of_stream
 from atoll.data.samplers import Ordered, SampledBatches, for_one_process, sampled
 from atoll.data.shards.batches import OwnBatches
@@ -23,7 +24,6 @@ from atoll.data.shards.source import ShardMixture, is_stream, stream_of
 from atoll.data.shards.stream import Adapted, Shards
 from atoll.data.sources import by_process
 from atoll.data.sources.reading import WORKER_OPTIONS, Reading, once
-from atoll.libraries import mosaic
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from atoll.data.content import Summary
 from atoll.data.generators import KINDS, Saved, Variable, is_seedable, reachable, seeded, state_of
 from atoll.data.probing import STREAM_SAMPLES, has_state, summaries_of, with_rows
 from atoll.data.sources.reading import Reading
-from atoll.restoring.objects.stateful import seed_generator
+from atoll.model.objects.stateful import seed_generator
 
 logger = logging.getLogger(__name__)
 

@@ -68,7 +68,7 @@ class Logbook:
             self._tell()
             self._judge_link()
             if "former" in progress_state.memory and not self._has_named_former:
-                from atoll.compat import former_auto
+                from atoll.system.compat import former_auto
 
                 self._has_named_former = True
                 logger.warning(former_auto.NOTE)

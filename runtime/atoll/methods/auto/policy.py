@@ -123,7 +123,7 @@ class AutoPolicy:
         if progress_state.rules == 1:
             chosen.pop(FRESH, None)
         if "former" in memory:  # Release 0.2 or 0.3 has stored the job.
-            from atoll.compat import former_auto
+            from atoll.system.compat import former_auto
 
             chosen = dict(former_auto.blended(chosen, memory, round_))
         chosen = {**chosen, **given}

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from atoll.errors import CheckpointError, MismatchError
-from atoll.restoring.objects.stored_objects import Saved, children_of, rebuilt, saved_in
+from atoll.model.objects.stored_objects import Saved, children_of, rebuilt, saved_in
 from atoll.storage.checkpoint.catalog import Checkpoint
 from atoll.storage.checkpoint.other_layout import StoredPart
 from atoll.storage.checkpoint.read import Damaged, entry_of

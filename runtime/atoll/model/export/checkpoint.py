@@ -13,11 +13,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from atoll.errors import CheckpointError, MisuseError
-from atoll.libraries.sentence_transformers import with_trained
 from atoll.model.export.base import WEIGHTS, Base, parsed
 from atoll.model.export.description import ADAPTER_CONFIG, CONFIG
 from atoll.model.export.plain import untrained
 from atoll.model.export.trained import Trained, load_newest
+from atoll.model.libraries.sentence_transformers import with_trained
 from atoll.storage.checkpoint.tensor_files import chunks_of
 
 _GENERATION_CONFIG = "generation_config.json"
@@ -230,8 +230,8 @@ class _Draft:
             )
         if not (own | given).get("architectures") or find_spec("transformers") is None:
             return None
-        from atoll.libraries.transformers import pretrained
-        from atoll.libraries.transformers.rebuild import Blueprint, DoesNotFit
+        from atoll.model.libraries.transformers import pretrained
+        from atoll.model.libraries.transformers.rebuild import Blueprint, DoesNotFit
 
         if merge or not is_adapter:
             self._check_quantized(is_described="quantization_config" in own)

@@ -153,7 +153,7 @@ class Description:
 
     def _describe_pipeline(self, prefix: str, pipeline: Any) -> None:
         """Describes a model of sentence-transformers, whose first module holds a transformer."""
-        from atoll.libraries import sentence_transformers
+        from atoll.model.libraries import sentence_transformers
 
         first, problem = f"{next(iter(pipeline._modules))}.", "its first module is no Transformer"
         inner = [(path, one) for path, one in modules_of(pipeline) if _is_pretrained(one)]
@@ -181,7 +181,7 @@ class Description:
             if getattr(model, "generation_config", None) is not None:
                 files["generation_config.json"] = model.generation_config.to_json_string().encode()
             if adapters := getattr(outer, "peft_config", None):
-                from atoll.libraries.peft import active_adapters
+                from atoll.model.libraries.peft import active_adapters
 
                 active = active_adapters(outer, adapters)
                 files |= _files_of(adapters[active[0]])

@@ -1,4 +1,4 @@
-"""Says where a model's weights live. DeepSpeed's are in `atoll.libraries.deepspeed`.
+"""Says where a model's weights live. DeepSpeed's are in `atoll.model.libraries.deepspeed`.
 
 plain        `Weights`, the interface, as a plain model implements it
 ddp          parameters that DistributedDataParallel leaves to each process

@@ -93,7 +93,7 @@ def _engine_class() -> type | None:
 
 def _deepspeed() -> Engines:
     """Only a script that has imported DeepSpeed needs its home."""
-    from atoll.libraries.deepspeed import engines
+    from atoll.model.libraries.deepspeed import engines
 
     return engines
 

@@ -20,8 +20,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from atoll.control.monitoring import stored_rounds as history
 from atoll.control.monitoring.loss_curve import LossPoint
-from atoll.storage.checkpoint import history, marks
+from atoll.storage.checkpoint import marks
 from atoll.storage.checkpoint.checkpointer import Checkpointer, PartWriter, WriteRequest, error_text
 from atoll.storage.checkpoint.own_store import OwnStore
 from atoll.storage.checkpoint.part_store import PartStore

@@ -14,8 +14,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from atoll.control.monitoring import stored_rounds as history
 from atoll.errors import CheckpointError, ConfigError
-from atoll.storage.checkpoint import catalog, history, marks, parts
+from atoll.storage.checkpoint import catalog, marks, parts
 from atoll.storage.checkpoint import read as reading
 from atoll.storage.checkpoint.checkpointer import Unreadable
 from atoll.storage.checkpoint.compression import CompressionPolicy, Mode

@@ -9,12 +9,11 @@ Functions that take a storage raise OSError.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
-from atoll.control.membership.steering import Orders
+from atoll.control.monitoring.stored_rounds import Rollback
 from atoll.storage.checkpoint import catalog, marks
 from atoll.storage.checkpoint.catalog import Checkpoint
 from atoll.storage.checkpoint.manifest import Manifest
@@ -26,41 +25,15 @@ _DATA_POSITION = ("ledger", "stream", "blocks")
 """These values of a method's state say which samples have been used."""
 
 
-class Rollback(NamedTuple):
-    """`number` is its Unix time, which orders rollbacks that were made at different sites."""
-
-    number: int
-    to: int
-    skips_data: bool = False
-
-    @property
-    def mark(self) -> str:
-        return f".rollback-{self.number}-to-{self.to}{'-skip' * self.skips_data}"
-
-
 def named_in(*texts: str) -> list[Rollback]:
     """Returns the rollbacks in a lineage, or among the entries of a location, oldest first."""
     found = _ROLLBACK.findall(" ".join(texts))
     return sorted({Rollback(int(number), int(to), bool(skip)) for number, to, skip in found})
 
 
-def ordered_in(orders: Orders) -> list[Rollback]:
-    """Returns the rollbacks among the coordinator's orders."""
-    return [
-        Rollback(int(order.unix_s), order.values["to"], order.values["skip_data"])
-        for order in orders.orders
-        if order.kind == "rollback"
-    ]
-
-
 def generation(*texts: str) -> int:
     """Returns the number of the last rollback that `named_in` finds, or 0."""
     return max((rollback.number for rollback in named_in(*texts)), default=0)
-
-
-def next_number(last: int, unix_s: float) -> int:
-    """Returns the number of a rollback that is made now."""
-    return max(last + 1, math.ceil(unix_s))
 
 
 def rank_of(generation_: int, round_: int) -> int:

@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from atoll.control.membership.steering import Orders
+from atoll.control.monitoring import stored_rounds as history
 from atoll.control.monitoring.loss_curve import Curve
 from atoll.errors import CheckpointError
-from atoll.storage.checkpoint import cadence, catalog, history, marks, parts, rollbacks, room
+from atoll.storage.checkpoint import cadence, catalog, marks, parts, rollbacks, room
 from atoll.storage.checkpoint.checkpointer import Checkpointer, ReportEvent, error_text
 from atoll.storage.checkpoint.folders import own_name_of
 from atoll.storage.checkpoint.last_round import Committed, LastRound, Place
@@ -97,7 +98,7 @@ class Site:
         return rollbacks.rank_of(self.generation, 0 if found is None else found[1].round)
 
     def _ordered(self) -> list[Rollback]:
-        return rollbacks.ordered_in(self._orders())
+        return history.ordered_in(self._orders())
 
     def rename(self, peer: str) -> None:
         """Continues under another peer id. Call `announce` next."""

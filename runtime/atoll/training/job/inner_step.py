@@ -266,7 +266,7 @@ class _Hooks:
             )
             rate = group["lr"] if owner.job is None else owner.job.rate_for(group)
             if (plan := owner.plan).get("outer_gain") is not None:  # Release 0.3 has stored it.
-                from atoll.compat import former_auto
+                from atoll.system.compat import former_auto
 
                 plan = former_auto.with_cut(plan, self._name, group, rate)
             result = applied(_with_plain_betas(group), plan, step)

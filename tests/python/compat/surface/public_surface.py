@@ -16,8 +16,8 @@ from pathlib import Path
 
 import griffe
 
-from atoll.compat.moved import present_name
-from atoll.compat.tables import ARGUMENTS, MEMBERS, RENAMED
+from atoll.system.compat.moved import present_name
+from atoll.system.compat.tables import ARGUMENTS, MEMBERS, RENAMED
 
 CLASSES = {old: new for names in RENAMED.values() for old, new in names.items()}
 Kind = griffe.ParameterKind

@@ -40,7 +40,7 @@ def test_no_released_name_or_argument_is_broken(package):
     names = [line for line in RELEASED if line.startswith("atoll.")]
     assert len(names) > 400
     broken = sorted(set(surface.breaks(package, names)) - CORRECTED)
-    assert not broken, "\n".join([*broken, "Restore these, or add them to atoll.compat.tables."])
+    assert not broken, "\n".join([*broken, "Restore these, or add them to compat.tables."])
 
 
 def test_no_released_command_option_or_setting_is_gone(pages):

@@ -10,9 +10,10 @@ import atoll
 from atoll.control.membership.events import JobEvent, RoundNotes
 from atoll.control.membership.messages import PeerInfo
 from atoll.control.membership.reports import _notes_of
+from atoll.control.monitoring import stored_rounds as history
 from atoll.control.monitoring.health import Health
 from atoll.control.monitoring.verdict import Level
-from atoll.storage.checkpoint import catalog, history
+from atoll.storage.checkpoint import catalog
 from scripts_in_threads import DATA, alone, loss_of, net
 
 pytestmark = pytest.mark.processes

@@ -19,11 +19,11 @@ import torch.distributed as dist
 
 import atoll
 from atoll.model.flat import probe
-from atoll.restoring.objects.stateful import stateful_of
-from atoll.restoring.trainers.attributes import undeclared
-from atoll.restoring.trainers.kept_state import LOST
+from atoll.model.objects.stateful import stateful_of
 from atoll.system.accelerator import host_memory
 from atoll.system.accelerator.bus import Bus
+from atoll.trainers.state.attributes import undeclared
+from atoll.trainers.state.kept_state import LOST
 from atoll.training.island.group import IslandGroup
 from atoll.training.island.vote import IslandVote
 from atoll.training.job.stopwatch import Stopwatch

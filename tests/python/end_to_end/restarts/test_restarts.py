@@ -16,10 +16,10 @@ from restart_jobs import TRAINING, Fault, History, Job, Script
 from restart_seeds import Differs, judge, reference
 
 from atoll.restoring.found import FoundObjects
-from atoll.restoring.job.kept_sync import KeptSync
-from atoll.restoring.job.restart_report import RestartReport
 from atoll.restoring.loop_numbers import LoopNumbers
 from atoll.restoring.script_loops import ScriptLoops
+from atoll.training.restoring.kept_sync import KeptSync
+from atoll.training.restoring.restart_report import RestartReport
 from atoll.training.rounds.entry import Entry
 
 BY_NAME = {idiom.name: idiom for idiom in IDIOMS}

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import torch
 
-from atoll.restoring.objects.packed import Packed
+from atoll.model.objects.packed import Packed
 from atoll.storage.checkpoint import local
 from atoll.storage.publisher import patches, series
 from atoll.system.accelerator import host_memory

@@ -12,7 +12,7 @@ import torch
 import forked
 import launched
 from atoll.errors import MisuseError
-from atoll.libraries.trl import vllm_servers
+from atoll.trainers.tools import vllm_servers
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.inside import hooks
 from atoll_launcher.inside.request import NOTE, WIDER, CallbackRequest, parse_method, parse_options

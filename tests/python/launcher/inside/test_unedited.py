@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import atoll
-from atoll.libraries.transformers.trackers import guard_trackers
 from atoll.restoring.draws import Draws
 from atoll.system import job_seed
+from atoll.trainers.tools.trackers import guard_trackers
 from atoll_launcher.inside.seeds import seeding_hooks
 from atoll_launcher.inside.wording import CALL, for_unedited
 

@@ -17,10 +17,10 @@ from torch import nn
 
 import atoll
 from atoll.control.progress.settings import FRESH
-from atoll.libraries.deepspeed import zero
 from atoll.model.computed import ComputeCheck
+from atoll.model.libraries.deepspeed import zero
+from atoll.model.objects.stateful import stateful_of
 from atoll.model.tensors import parameters_of
-from atoll.restoring.objects.stateful import stateful_of
 from atoll.storage.checkpoint.pieces import assembled, pieces_of
 from atoll.training.job.adoption import adopt
 from atoll.training.job.inner_step import InnerStep

@@ -19,9 +19,10 @@ import atoll
 from atoll import errors
 from atoll.control.membership.events import StopRequested
 from atoll.control.membership.steering import Order
+from atoll.control.monitoring import stored_rounds as history
 from atoll.control.rpc import client
 from atoll.session import opening
-from atoll.storage.checkpoint import catalog, local, read, rollbacks
+from atoll.storage.checkpoint import catalog, local, read
 from in_memory.generators import OwnGenerators
 from in_memory.host import Attachment, Host
 from in_memory.threads import Process, current_task
@@ -148,7 +149,7 @@ class Job(Host):
             self.end(island, restarts=False)
 
     def roll_back(self, to: int, *, skip_data: bool = False) -> None:
-        values, number = {"to": to, "skip_data": skip_data}, rollbacks.next_number(0, time.time())
+        values, number = {"to": to, "skip_data": skip_data}, history.next_number(0, time.time())
         self.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
 
     def stop(self) -> None:

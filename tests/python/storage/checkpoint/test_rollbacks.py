@@ -9,8 +9,9 @@ import torch
 from ending_jobs import FOREVER, Run
 
 import atoll as runtime
+from atoll.control.monitoring import stored_rounds as history
 from atoll.data.journal import Entry, Restart, audit, drop_void_entries, read
-from atoll.storage.checkpoint import catalog, history
+from atoll.storage.checkpoint import catalog
 from atoll_launcher.main import main
 from launched import atoll
 

@@ -8,7 +8,7 @@ from functools import partial
 from simulated_jobs import Job
 
 from atoll.control.membership.messages import Heartbeat
-from atoll.storage.follower import versions
+from atoll.follower import versions
 from in_memory.full_size.followers import FollowCalls
 from in_memory.full_size.links import IslandEngine, SharedLinks
 from in_memory.host import Stream

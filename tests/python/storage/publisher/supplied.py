@@ -4,12 +4,12 @@ import json
 
 import torch
 
+from atoll.follower.part import Part
 from atoll.model import frozen
 from atoll.model.buffers import SharedBuffers
 from atoll.model.export.description import Description
 from atoll.model.export.trained import Trained, put_together
 from atoll.storage.checkpoint.write import Snapshot
-from atoll.storage.follower.part import Part
 from atoll.storage.publisher.series import Series
 from atoll.storage.publisher.stock import Traits
 from atoll.transport.state.manifest import decode

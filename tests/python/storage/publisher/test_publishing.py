@@ -24,10 +24,10 @@ from atoll.control.trust.authority import Authority, new_request
 from atoll.control.trust.identity import Identity, channel_credentials, channel_options
 from atoll.control.trust.names import Holder, Role
 from atoll.errors import CannotJoin
+from atoll.follower import versions
+from atoll.follower.part import Part
+from atoll.follower.versions import Follower
 from atoll.methods.planning.node import FOLLOWER_BYTES
-from atoll.storage.follower import versions
-from atoll.storage.follower.part import Part
-from atoll.storage.follower.versions import Follower
 from atoll.storage.publisher import series, serving
 from atoll.storage.publisher.publisher import Publisher
 from atoll.storage.publisher.series import Series

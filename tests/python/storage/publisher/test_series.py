@@ -5,7 +5,7 @@ import pytest
 import torch
 from supplied import Member
 
-from atoll.storage.follower.part import Part
+from atoll.follower.part import Part
 from atoll.storage.publisher.series import NoRoom, Series
 from atoll.storage.publisher.serving import rate_for_followers
 from atoll.system.config import SessionSettings

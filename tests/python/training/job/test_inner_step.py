@@ -11,9 +11,9 @@ import transformers
 from harness import Coordinator
 
 import atoll
-from atoll.compat import former_auto
 from atoll.elastic import optimizers as elastic
 from atoll.model.optimizer_kinds import kind_of
+from atoll.system.compat import former_auto
 from atoll.training.job.inner_rules import Step, applied
 from atoll.training.job.inner_step import InnerStep
 

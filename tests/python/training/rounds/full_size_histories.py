@@ -46,12 +46,13 @@ from atoll.control.membership import events
 from atoll.control.membership.messages import Departure
 from atoll.control.membership.state import State
 from atoll.control.membership.steering import Order
+from atoll.control.monitoring import stored_rounds as history
+from atoll.follower.folder import Folder
+from atoll.follower.versions import Follower
 from atoll.methods.auto import recipe
 from atoll.methods.planning import node
 from atoll.methods.planning.job import Job as PlannedJob
-from atoll.storage.checkpoint import catalog, rollbacks
-from atoll.storage.follower.folder import Folder
-from atoll.storage.follower.versions import Follower
+from atoll.storage.checkpoint import catalog
 from atoll.storage.publisher.series import Series
 from atoll.system.config import session_settings
 from in_memory.engine import Engine
@@ -323,7 +324,7 @@ class Job(logging.Handler):
     def _rollback(self, fault: Fault) -> None:
         self._wait_until(self._stored)
         self._is_disturbed, values = True, {"to": min(self._stored()), "skip_data": False}
-        number, before = rollbacks.next_number(0, time.time()), self.starts.copy()
+        number, before = history.next_number(0, time.time()), self.starts.copy()
         self.host.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
         self._wait_until(lambda: all(self.starts[name] > before[name] for name in self.islands))
 

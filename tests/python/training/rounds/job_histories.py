@@ -36,7 +36,7 @@ from mishaps import MISHAPS, Mishaps
 
 from atoll import errors
 from atoll.control.membership.steering import Order
-from atoll.storage.checkpoint import rollbacks
+from atoll.control.monitoring import stored_rounds as history
 from atoll.training.rounds.serving import past_steps
 from atoll.training.rounds.serving.joining.sweep import Sweep
 from atoll.training.rounds.state.shared import RoundState
@@ -315,7 +315,7 @@ class Job(Mishaps):
     def _rollback(self, fault: Fault) -> None:
         if stored := self.checks.stored():
             self.checks.rolled_back_to = to = min(stored)
-            number = rollbacks.next_number(0, time.time())
+            number = history.next_number(0, time.time())
             values = {"to": to, "skip_data": False}
             self.host.post(Order(kind="rollback", values=values, author="ann", unix_s=number))
             time.sleep(1.0)  # Rollbacks are numbered by the second.

@@ -8,14 +8,14 @@ import torch._dynamo  # noqa: F401 - The first optimizer would load it.
 from full_size_histories import Fault, History, drawn, run
 
 from atoll.control.activity import Activity
+from atoll.follower.folder import Folder
+from atoll.follower.versions import Follower
 from atoll.methods.auto.method import Auto
-from atoll.restoring.job import kept_downloads, kept_sync
-from atoll.restoring.job.kept_slices import KeptSlices
-from atoll.restoring.job.resting import RestingObjects
-from atoll.storage.follower.folder import Folder
-from atoll.storage.follower.versions import Follower
 from atoll.storage.publisher.series import Series
 from atoll.storage.publisher.serving import Serving
+from atoll.training.restoring import kept_downloads, kept_sync
+from atoll.training.restoring.kept_slices import KeptSlices
+from atoll.training.restoring.resting import RestingObjects
 from atoll.training.rounds.serving.past_steps import PastSteps
 from atoll.training.rounds.serving.projected import ProjectedTheta
 from atoll.training.rounds.state.outer_state import OuterState

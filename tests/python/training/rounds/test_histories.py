@@ -14,24 +14,24 @@ from history_script import Model
 from job_histories import DIVIDED, WITH_MISHAPS, Fault, History, drawn, run
 from mishaps import MISHAPS
 
-from atoll.compat.legacy.stragglers import WithStragglers
 from atoll.control.membership import orders
 from atoll.control.membership.records import Peer
 from atoll.data import journal, ledger
 from atoll.errors import CheckpointError
+from atoll.legacy.stragglers import WithStragglers
 from atoll.methods.all_reduce import AllReduce
 from atoll.methods.error_feedback import Residual
 from atoll.methods.outer import Eager, Nesterov
 from atoll.model.buffers import SharedBuffers
 from atoll.model.undone import UndoCheck
 from atoll.restoring.found import FoundObjects
-from atoll.restoring.job.following import FollowingSchedules
-from atoll.restoring.job.kept_sync import KeptSync
-from atoll.restoring.job.loop_state import LoopState
-from atoll.restoring.job.restart_report import RestartReport
 from atoll.restoring.kept import KeptObjects
 from atoll.session import Session
 from atoll.session.island_checkpoints import IslandCheckpoints
+from atoll.training.restoring.following import FollowingSchedules
+from atoll.training.restoring.kept_sync import KeptSync
+from atoll.training.restoring.loop_state import LoopState
+from atoll.training.restoring.restart_report import RestartReport
 from atoll.training.rounds.serving.joining.sweep import Sweep
 from atoll.transport.state.transfer import blame
 from in_memory.threads import current_task

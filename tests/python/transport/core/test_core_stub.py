@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from atoll import _core
-from atoll.compat.tables import MEMBERS
+from atoll.system.compat.tables import MEMBERS
 
 STUB = Path(__file__).resolve().parents[4] / "runtime/atoll/_core.pyi"
 

@@ -12,12 +12,12 @@ from atoll.model import remote
 from atoll.model.coarse_steps import warn_if_coarse
 from atoll.model.optimizers import others_stepping, parts_of
 from atoll.restoring.inner_settings import InnerSettings
-from atoll.restoring.job.following import FollowingSchedules
-from atoll.restoring.job.loop_state import LoopState
 from atoll.training.job.job_rate import JobRate
 from atoll.training.job.loop_checks.half_done import warn_if_half_done
 from atoll.training.job.loop_checks.loop import LoopChecks
 from atoll.training.job.resuming import changed_on_resume
+from atoll.training.restoring.following import FollowingSchedules
+from atoll.training.restoring.loop_state import LoopState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

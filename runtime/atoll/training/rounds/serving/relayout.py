@@ -28,7 +28,7 @@ from atoll.storage.checkpoint.write import PARAMETERS
 
 if TYPE_CHECKING:
     from atoll.data.shards.plan import ShardPlan
-    from atoll.restoring.objects.stored_objects import Saved
+    from atoll.model.objects.stored_objects import Saved
     from atoll.storage.checkpoint.read import Targets
     from atoll.training.rounds.state.layout import Layout
 

@@ -15,11 +15,12 @@ import torch
 
 from atoll import errors
 from atoll.control.membership.messages import SAVING
+from atoll.control.monitoring.stored_rounds import LEARNING
 from atoll.model import remote
 from atoll.model.export.description import Description
+from atoll.model.objects.stored_objects import saved_in
 from atoll.model.remote import REMOTES
 from atoll.model.tensors import dtype_in_model, parameters_of
-from atoll.restoring.job.own_state import OwnState, in_mid_round
 from atoll.restoring.kept import (
     LOADED,
     KeptObjects,
@@ -27,9 +28,7 @@ from atoll.restoring.kept import (
     named,
     snapshot_from,
 )
-from atoll.restoring.objects.stored_objects import saved_in
 from atoll.session.island_checkpoints import Held
-from atoll.storage.checkpoint.history import LEARNING
 from atoll.storage.checkpoint.other_layout import OtherLayout, StoredPart
 from atoll.storage.checkpoint.pieces import data_of, is_piece
 from atoll.storage.checkpoint.read import SomeTargets
@@ -39,7 +38,8 @@ from atoll.storage.publisher.stock import Traits
 from atoll.training.island.resharding import why_not_resharded
 from atoll.training.island.vote import Topic
 from atoll.training.job import resuming
-from atoll.training.job.saved_state import SavedState
+from atoll.training.restoring.own_state import OwnState, in_mid_round
+from atoll.training.restoring.saved_state import SavedState
 from atoll.training.rounds.serving import relayout
 from atoll.training.rounds.serving.open_round import OpenRound
 from atoll.training.rounds.serving.origin import Origin

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.model import shapes
 from atoll.restoring.inner_settings import check_inner
-from atoll.restoring.job.kept_downloads import KeptDownloads
-from atoll.restoring.job.kept_slices import KeptSlices
-from atoll.restoring.job.kept_sync import KeptSync
-from atoll.restoring.job.resting import RestingObjects
+from atoll.training.restoring.kept_downloads import KeptDownloads
+from atoll.training.restoring.kept_slices import KeptSlices
+from atoll.training.restoring.kept_sync import KeptSync
+from atoll.training.restoring.resting import RestingObjects
 from atoll.training.rounds.exchange_thread import Background, RightOfWay
 from atoll.training.rounds.serving.any_theta import AnyTheta, has_trained
 from atoll.training.rounds.serving.joining.draft import Draft

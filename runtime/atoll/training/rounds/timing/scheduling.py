@@ -13,10 +13,10 @@ from collections import deque
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from atoll.compat.fence import legacy
 from atoll.control.progress.settings import Adjustable, Settings
 from atoll.control.progress.work import seconds_of
 from atoll.errors import MisuseError
+from atoll.system.compat.fence import legacy
 from atoll.training.island.vote import Topic
 from atoll.training.rounds import schedule
 from atoll.training.rounds.schedule import Do, Event, Fragments

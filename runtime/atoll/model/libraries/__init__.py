@@ -1,0 +1,1 @@
+"""Reads and exports the models of other libraries. Each has a folder or a file of its name."""

@@ -1,0 +1,110 @@
+"""Makes a Trainer's tokens, FLOPs and logged loss those of the job.
+
+Thread: the user's. All processes of an island make the same calls.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from atoll.trainers.counting import JobCounts, OwnStep, width_of
+from atoll.trainers.state.kept_state import Part
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+    from atoll.control.progress.counts import Counted
+    from atoll.trainers.rounds import TrainerRounds
+
+_TRL_TOKENS = "_total_train_tokens"
+
+
+class TrainerCounts:
+    """Serves one training. `on_amended` gets the first entry of the log that it has changed."""
+
+    def __init__(
+        self, trainer: Trainer, rounds: TrainerRounds, on_amended: Callable[[int], None]
+    ) -> None:
+        self._trainer, self._rounds, self._on_amended = trainer, rounds, on_amended
+        self._counts, self._turn = JobCounts(), -1
+        self._before: dict[str, float] = {}
+        self._loss_before: torch.Tensor | None = None
+        self.part = Part(lambda: {"state": json.dumps(self._counts.state())}, self._load)
+
+    def report(self) -> Counted | None:
+        return self._counts.report()
+
+    def before_step(self) -> None:
+        self._before, self._loss_before = self._sums(), self._trainer._tr_loss.clone()
+        if self._counts.before is None:
+            self._counts.before = self._before
+            self._counts.lines[0].settled = self._over_processes(self._loss_before)[0]
+
+    def after_step(self, targets: torch.Tensor | int | None) -> None:
+        """`targets` are the tokens that the step's loss is a mean over, if the Trainer knows."""
+        trainer, rounds, method = self._trainer, self._rounds, self._rounds.method
+        if self._loss_before is None:
+            return
+        processes, now = trainer.args.world_size, self._sums()
+        loss, flos, tokens = self._over_processes(
+            trainer._tr_loss - self._loss_before, trainer.current_flos, targets or 0
+        )
+        is_gathered = getattr(trainer.args, "average_tokens_across_devices", False)
+        added = {name: value - self._before[name] for name, value in now.items()}
+        step = OwnStep(
+            round=method.running,
+            width=width_of(method.sync_every * rounds.stride),
+            added=added | {"flos": added["flos"] + flos * processes},
+            scale=rounds.batch_scale,
+            loss=loss,
+            weight=tokens * (1 if is_gathered else processes) or rounds.step_shape.samples or 1,
+        )
+        self._counts.add(step, begins_share=self._turn != method.rounds.turn)
+        self._turn, self._loss_before, trainer.current_flos = method.rounds.turn, None, 0
+
+    def after_log(self) -> None:
+        """Call it when the Trainer has logged its loss."""
+        log = self._trainer.state.log_history
+        self._counts.logged(max(_last_with_loss(log), 0))
+
+    def show(self) -> None:
+        """Writes the job's numbers to the Trainer, and corrects those that it has logged."""
+        trainer, state, own = self._trainer, self._trainer.state, self._counts
+        if own.before is None or self._loss_before is not None:
+            return
+        controller = self._rounds.method.rounds.controller
+        counts = controller.progress_state.counts
+        for at, (loss, steps) in own.settle(counts, controller.round).items():
+            if "loss" in (entry := state.log_history[at] if at < len(state.log_history) else {}):
+                trainer._total_loss_scalar += loss - entry["loss"] * steps
+                entry["loss"] = loss / steps
+                self._on_amended(at)
+        trainer._tr_loss.fill_(own.loss_of())
+        sums = own.sums(counts)
+        state.num_input_tokens_seen, state.total_flos = round(sums["tokens"]), sums["flos"]
+        if hasattr(trainer, _TRL_TOKENS):
+            setattr(trainer, _TRL_TOKENS, round(sums.get("trained tokens", 0)))
+
+    def _load(self, values: dict[str, Any]) -> None:
+        method = self._rounds.method
+        self._counts.load(json.loads(values["state"]), method.running)
+        self._turn, self._loss_before = method.rounds.turn, None
+
+    def _sums(self) -> dict[str, float]:
+        trainer, state = self._trainer, self._trainer.state
+        sums = {"tokens": state.num_input_tokens_seen, "flos": state.total_flos}
+        return sums | {"trained tokens": int(getattr(trainer, _TRL_TOKENS, 0))}
+
+    def _over_processes(self, *values: torch.Tensor | float) -> list[float]:
+        """Returns the means over the island's processes, in one collective."""
+        trainer = self._trainer
+        parts = (torch.as_tensor(one, device=trainer.args.device).double().mean() for one in values)
+        return [*trainer.accelerator.reduce(torch.stack([*parts]), "mean").tolist()]
+
+
+def _last_with_loss(log: list[dict[str, Any]]) -> int:
+    return next((at for at in reversed(range(len(log))) if "loss" in log[at]), -1)

@@ -1,0 +1,277 @@
+"""What a Hugging Face Trainer holds beside the model: its log, best checkpoint and callbacks.
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from transformers.trainer_callback import ExportableState
+
+from atoll.trainers.loaders import gathered
+from atoll.trainers.state import attributes, final_model
+from atoll.trainers.state.attributes import NAME_IT, is_of_script
+from atoll.trainers.state.former_bests import FormerBests
+from atoll.trainers.state.kept_state import KeptState, Part, Values, bytes_of
+
+if TYPE_CHECKING:
+    import torch
+    from transformers import Trainer, TrainerCallback
+
+    from atoll.trainers.rounds import TrainerRounds
+
+POSITION_FILE = "atoll.json"
+_STATE_FILE = "trainer_state.json"
+"""The Trainer writes it last."""
+
+_LOSS_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+_COUNTERS = (*_LOSS_COUNTERS, "current_flos", "_total_train_tokens")
+_STATE = ("global_step", "num_input_tokens_seen", "total_flos")
+_TOOLS = ("llamafactory.", "swift.", "axolotl.")
+"""Their Trainers add only sums for the log. Their callbacks may hold more, and are looked into."""
+_CLOCK = ("llamafactory.train.callbacks", "LogCallback")
+"""It holds only the times that it logs."""
+_EXPORT = "derive it from transformers.trainer_callback.ExportableState, and return that in state()"
+
+
+class TrainerParts:
+    """Adds a Trainer's parts to `rounds.kept`, and looks after its best checkpoint."""
+
+    def __init__(
+        self, trainer: Trainer, rounds: TrainerRounds, kept: KeptState, own: object
+    ) -> None:
+        """`own` is atoll's callback."""
+        self._trainer, self._rounds, self._kept = trainer, rounds, kept
+        self._lines: list[bytes] = []  # of the log, as JSON
+        self._stand_in: tuple[int, float | None] | None = None
+        """The job's best step if it is not on this disk, and the metric of the best that is."""
+        callbacks = trainer.callback_handler.callbacks
+        known = [trainer, trainer.model, trainer.lr_scheduler, trainer.state, *callbacks]
+        if any(one.__module__.startswith("sentence_transformers.") for one in type(trainer).mro()):
+            known.append(getattr(trainer, "accum_loss_components", trainer))  # sums for the log
+        kept.parts |= {
+            "counters": Part(self._read_counters, self._load_counters),
+            "best": Part(self._read_best, self._load_best),
+            "model": attributes.switches(trainer.model),
+        }
+        if (scaler := getattr(trainer.accelerator, "scaler", None)) is not None:
+            kept.parts["scaler"] = Part(scaler.state_dict, scaler.load_state_dict)
+        if is_of_script(type(trainer)) and not type(trainer).__module__.startswith(_TOOLS):
+            kept.parts[type(trainer).__name__] = attributes.undeclared(
+                trainer, kept, known, NAME_IT
+            )
+        for callback in callbacks:
+            if callback is own or (type(callback).__module__, type(callback).__name__) == _CLOCK:
+                continue
+            name, is_exported = kept.name_for(callback), isinstance(callback, ExportableState)
+            if is_exported:
+                kept.parts[name] = _exported(callback)
+            if is_of_script(type(callback)) and not (is_exported and is_of_script(callback.state)):
+                name = f"this {name}" if is_exported else name
+                kept.parts[name] = attributes.undeclared(callback, kept, known, _EXPORT)
+        kept.parts["the script"] = attributes.variables(trainer.model, known)
+
+    def read_log_from(self, entry: int) -> None:
+        """Notes that the log has changed from this entry on."""
+        del self._lines[entry:]
+
+    def _read_counters(self) -> Values:
+        trainer, log = self._trainer, self._trainer.state.log_history
+        if len(log) < len(self._lines):
+            self._lines = []
+        new = log[len(self._lines) :]
+        self._lines += [(json.dumps(entry, default=_as_json) + "\n").encode() for entry in new]
+        means = getattr(trainer, "_metrics", None)  # TRL's, since it has last logged
+        return {
+            "trainer": {
+                name: getattr(trainer, name) for name in _COUNTERS if name in vars(trainer)
+            },
+            "state": {name: getattr(trainer.state, name) for name in _STATE},
+            "loss": getattr(trainer, "_tr_loss", None),
+            "log": bytes_of(b"".join([b"\n", *self._lines])),
+            "means": json.dumps(means.get("train", {}) if means else {}, default=_as_json),
+        }
+
+    def _load_counters(self, values: Values) -> None:
+        trainer = self._trainer
+        for owner, names in ((trainer, values["trainer"]), (trainer.state, values["state"])):
+            for name in names.keys() & {*_COUNTERS, *_STATE}:
+                setattr(owner, name, names[name])
+        trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
+        if values["loss"] is not None:
+            trainer._tr_loss.copy_(values["loss"])
+        self._lines = values["log"].numpy().tobytes().splitlines(keepends=True)[1:]
+        trainer.state.log_history[:] = map(json.loads, self._lines)
+        if "train" in (getattr(trainer, "_metrics", None) or ()):
+            trainer._metrics["train"].clear()
+            trainer._metrics["train"].update(json.loads(values["means"]))
+
+    # --- the best checkpoint ----------------------------------------------------------------------
+
+    def _read_best(self) -> Values:
+        state = self._trainer.state
+        saved = Path(state.best_model_checkpoint or "-0").name.rpartition("-")[2]
+        step = int(saved) if saved.isdecimal() else 0
+        return {
+            "metric": state.best_metric,
+            "step": getattr(state, "best_global_step", None),
+            "saved": self._stand_in[0] if self._stand_in else step,
+        }
+
+    def _load_best(self, values: Values) -> None:
+        """Takes the job's best checkpoint if this disk has it, and otherwise the best that it has.
+        An island with other data than the state's goes by its own checkpoints alone."""
+        trainer, state = self._trainer, self._trainer.state
+        wanted, self._stand_in = values["saved"], None
+        if wanted and trainer.args.should_save:
+            self._former.bring_back(self._folder(wanted))
+        own = gathered(self._bests_on_disk() if trainer.args.should_save else {})[0]
+        is_other = wanted == values["step"] and not _is_close(own.get(wanted, 0), values["metric"])
+        if is_other and not self._kept.is_own and self._kept.is_of_site:
+            own.pop(wanted, None)  # It is of another run, or of undone steps.
+        last = wanted if self._kept.is_of_site else self._rounds.steps_done
+        step = max((one for one in own if one <= last), default=None)
+        state.best_model_checkpoint = step and str(self._folder(step))
+        state.best_metric, state.best_global_step = values["metric"], values["step"]
+        if not self._kept.is_of_site:
+            state.best_metric, state.best_global_step = step and own[step], step
+        elif wanted and step != wanted:
+            self._stand_in = wanted, own[step] if step else None
+
+    def _bests_on_disk(self) -> dict[int, float]:
+        """Returns the metric of each complete checkpoint that was the best when it was saved."""
+        bests = {}
+        for file in Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{POSITION_FILE}"):
+            state = _state_in(file.parent)
+            if state and Path(state["best_model_checkpoint"] or "").name == file.parent.name:
+                bests[state["global_step"]] = state["best_metric"]
+        return bests
+
+    @contextlib.contextmanager
+    def saving(self, folder: Path) -> Iterator[None]:
+        """Surrounds the Trainer's saving, which chooses the best checkpoint and deletes others."""
+        args, state = self._trainer.args, self._trainer.state
+        step, before = getattr(state, "best_global_step", None), state.best_model_checkpoint
+        is_best = step == state.global_step
+        may_delete = args.should_save and args.save_total_limit
+        if may_delete and is_best and before and Path(before) != folder:
+            self._former.add(before, self._rounds.method.round)
+        if self._stand_in and not is_best:  # It would take any folder of that step.
+            state.best_global_step = None
+        try:
+            yield
+        finally:
+            state.best_global_step = step
+        if is_best:
+            state.best_model_checkpoint, self._stand_in = str(folder), None
+
+    def begin(self) -> None:
+        self._former = FormerBests(self._rounds.session)
+
+    def end(self, model: torch.nn.Module) -> None:
+        """Leaves the job. An island that was away when the best checkpoint was saved gets its
+        weights from another."""
+        trainer, rounds, state = self._trainer, self._rounds, self._trainer.state
+        args, has_best = trainer.args, state.best_model_checkpoint is not None
+        metric = self._stand_in[1] if self._stand_in else state.best_metric
+        sign, is_leaving = -1 if args.greater_is_better else 1, rounds.session.leaving
+        loss = sign * metric if has_best and metric is not None else math.inf
+        if args.load_best_model_at_end:  # The trainer has loaded it before it calls this.
+            self._take_best(sign * rounds.end(model, keeps_model=has_best, loss=loss))
+        else:
+            rounds.stop()
+            chooses = args.metric_for_best_model and rounds.can_compare
+            if chooses and final_model.on_any(rounds.session, bool(self._stand_in)):
+                last = rounds.copy_of(model)
+                if has_best:
+                    trainer._load_best_model()
+                best, loss = final_model.best_of_islands(
+                    rounds.session, rounds.copy_of(model), loss
+                )
+                final_model.write(best)
+                with rounds.session.working("saving"):
+                    self._take_best(sign * loss)
+                final_model.write(last)
+            rounds.end(model)
+        if self._stand_in and not is_leaving:
+            self._kept.warn(
+                f"the job's best checkpoint, of step {self._stand_in[0]}, is on no disk of the "
+                "islands that are left, so this island's best is another; take it from the island "
+                "that has saved it"
+            )
+        if args.should_save:
+            self._former.clear(args.output_dir)
+
+    def _take_best(self, metric: float) -> None:
+        """Saves the model as the best checkpoint, if its metric is that of the missing one."""
+        state = self._trainer.state
+        if self._stand_in and _is_close(metric, state.best_metric):
+            state.best_model_checkpoint, self._stand_in = str(self._folder(self._stand_in[0])), None
+            if self._trainer.args.should_save:  # It cannot be resumed from.
+                mark_incomplete(Path(state.best_model_checkpoint))
+            self._trainer.save_model(state.best_model_checkpoint, _internal_call=True)
+
+    def _folder(self, step: int) -> Path:
+        return Path(self._trainer.args.output_dir, f"checkpoint-{step}")
+
+
+def mark_incomplete(folder: Path) -> None:
+    """Call it before a checkpoint is written, perhaps over one of undone steps."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / POSITION_FILE).touch()
+    (folder / _STATE_FILE).unlink(missing_ok=True)
+
+
+def complete_checkpoint(given: Any, output_dir: str) -> Any:
+    """Returns the `resume_from_checkpoint` to use. A kill may have cut the newest one short, and
+    the one before it then takes its place."""
+    if not given:
+        return given
+    folders = (Path(output_dir) if given is True else Path(given).parent).glob("checkpoint-*")
+    steps = {int(s): one for one in folders if (s := one.name.rpartition("-")[2]).isdecimal()}
+    newest = [steps[step] for step in sorted(steps, reverse=True)]
+    folder = next(iter(newest), None) if given is True else Path(given)
+    if folder not in newest or _state_in(folder):
+        return given
+    if not (folder / POSITION_FILE).exists() and any(folder.iterdir()):  # Somebody else's.
+        return given
+    return next((str(one) for one in newest[newest.index(folder) :] if _state_in(one)), None)
+
+
+def _state_in(folder: Path) -> Values | None:
+    try:
+        return dict(json.loads((folder / _STATE_FILE).read_text()))
+    except (OSError, ValueError):
+        return None
+
+
+def _is_close(metric: float, other: float | None) -> bool:
+    """Islands with different accelerators measure one model a little differently."""
+    return other is not None and math.isclose(metric, other, rel_tol=1e-3)
+
+
+def _as_json(value: Any) -> object:
+    return value.tolist() if hasattr(value, "tolist") else str(value)
+
+
+def _exported(callback: TrainerCallback) -> Part:
+    """Keeps an `ExportableState`. Its arguments stay those of this script, unless it has changed
+    them."""
+    made = json.dumps(dict(callback.state().get("args", {})), default=id)
+
+    def read() -> Values:
+        arguments = dict(callback.state().get("args", {}))
+        is_changed = json.dumps(arguments, default=id) != made
+        return {**(arguments if is_changed else {}), **callback.state().get("attributes", {})}
+
+    def load(state: Values) -> None:
+        for name, value in state.items():
+            setattr(callback, name, value)
+
+    return attributes.declared(read, load)
