@@ -13,6 +13,7 @@ import atexit
 import contextlib
 import itertools
 import os
+import select
 import sys
 import threading
 import time
@@ -28,6 +29,7 @@ from atoll.control.rpc import client
 from atoll.control.store.encode import from_json, to_json
 from atoll.restoring import frames
 from atoll.session import Session
+from atoll.session.standalone import StandaloneClient
 from in_memory.engine import Engine, PieceQueue
 from in_memory.network import Network
 from in_memory.threads import Process, Scheduler, Signal, current_task
@@ -74,6 +76,7 @@ class Host:
         patch.setattr("atoll.session.ending._POLL_S", _RETRY_S)  # A quarter of all wake-ups.
         patch.setattr(client.ControlClient, "_diagnose_timeout", _no_answer)
         patch.setattr(Session, "__init__", _without_probes)
+        patch.setattr(StandaloneClient, "_run", _take_events)
         patch.setattr(asyncio, "new_event_loop", Loop)
         patch.setattr(Activity.__init__, "__defaults__", (time.monotonic,))
         patch.setattr(atexit, "register", _unless_of_a_session)
@@ -284,6 +287,16 @@ class Loop(asyncio.BaseEventLoop):
 
     def _process_events(self, ready: list) -> None:
         """`select` has returned none."""
+
+
+def _take_events(alone: StandaloneClient) -> None:
+    """An island that is late for a training has a session without a coordinator for it."""
+    woken = Signal()
+    alone.engine.on_events = woken.notify
+    while not select.select([alone._stop_reader], [], [], 0)[0]:
+        for event in woken.wait_for(alone.engine.take_events, _TICK_S):
+            if isinstance(event, _core.OpEnded):
+                alone._on_op_ended(event.op)
 
 
 def _no_answer(*_: object, **__: object) -> errors.CannotJoin:

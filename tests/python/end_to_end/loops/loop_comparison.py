@@ -29,6 +29,9 @@ _NEAR = 0.75
 The programs' gradients mostly point one way, but `Auto` takes larger steps on several islands."""
 _KEEPS_ITS_LOADER = "so samples are not counted"
 
+Ends = set[tuple[int, int]]
+"""The training and the count of steps at each epoch's end, if samples may have been lost."""
+
 
 @dataclass(frozen=True)
 class Difference:
@@ -63,23 +66,25 @@ def _all(
     has_same_order = has_order_of_loader(program) and not program.repeats_samples
     has_same_bits = setting.is_single and has_same_order
     shown = [(trace, _of_job(trace)) for trace in job]
-    expected = _of_job(alone)
+    expected, ends = _of_job(alone), _ends(alone, job)
     for trace, events in shown:
-        yield from _stretch(trace, events, expected, may_repeat=_has_lost(job))
-        yield from _values(trace, events, alone, has_same_bits)
+        yield from _stretch(trace, events, expected, ends)
+        yield from _values(trace, events, alone, ends, has_same_bits)
     seen = {event.key for trace in job for event in trace.events}
     for event in expected:
         if event.key not in seen:
             yield Difference("an event is missing", f"no island has {event}")
     yield from _agreement(shown)
     if not any(_KEEPS_ITS_LOADER in text for trace in job for text in trace.warnings):
-        yield from _samples(program, alone, job, has_same_bits)
+        yield from _samples(program, alone, job, ends, has_same_bits)
     if len(job) == 1:
         yield from _every_event(job[0], alone, has_same_bits)
 
 
-def _has_lost(job: list[Trace]) -> bool:
-    return not all(trace.has_ended for trace in job)
+def _ends(alone: Trace, job: list[Trace]) -> Ends:
+    if all(trace.has_ended for trace in job if trace.batches):
+        return set()
+    return {(epoch[-1].training, epoch[-1].step + 1) for epoch in _by_epoch(alone.batches).values()}
 
 
 # --- a single island ------------------------------------------------------------------------------
@@ -118,33 +123,41 @@ def _of_job(trace: Trace) -> list[Event]:
 
 
 def _stretch(
-    trace: Trace, events: list[Event], expected: list[Event], *, may_repeat: bool
+    trace: Trace, events: list[Event], expected: list[Event], ends: Ends
 ) -> Iterator[Difference]:
-    last = {event.key[:3]: event.key for event in expected if event.scope == "step"}
-    repeatable, seen = set(last.values()) if may_repeat else set(), set()
-    keys, at, before = [event.key for event in expected], 0, "the start"
-    if trace.enters and events and events[0].key in keys:
-        at = keys.index(events[0].key)
+    keys, at, before = [event.key for event in expected], 0, None
+    if trace.enters:
+        events = [*dropwhile(lambda event: _may_be_further(event, ends), events)]
+        at = keys.index(events[0].key) if events and events[0].key in keys else 0
     for event in events:
         if keys[at : at + 1] == [event.key]:
             at += 1
-        elif not (event.key in repeatable and event.key in seen):
+        elif not (_may_be_further(event, ends) and before and abs(before.step - event.step) <= 1):
             wanted = expected[at] if at < len(expected) else "nothing"
-            yield Difference("events", f"{trace.island} after {before}: {event}, alone {wanted}")
+            place = f"{trace.island} after {before or 'its start'}"
+            yield Difference("events", f"{place}: {event}, alone {wanted}")
             return
-        seen.add(event.key)
         before = event
 
 
+def _may_be_further(event: Event, ends: Ends) -> bool:
+    """A further step's events count the steps of its epoch, with or without the last one."""
+    places = {(event.training, event.step), (event.training, event.step + 1)}
+    return event.scope == "step" and not places.isdisjoint(ends)
+
+
 def _values(
-    trace: Trace, events: list[Event], alone: Trace, has_same_bits: bool
+    trace: Trace, events: list[Event], alone: Trace, ends: Ends, has_same_bits: bool
 ) -> Iterator[Difference]:
     by_key = defaultdict(list)
     for event in alone.events:
         by_key[event.key].append(event)
-    ends = {event.training: event for event in alone.events if event.hook == END}
+    last = {event.training: event for event in alone.events if event.hook == END}
     for event in events:
-        known = [ends[event.training]] if event.hook == END else by_key[event.key]
+        known = [last[event.training]] if event.hook == END else by_key[event.key]
+        if event.scope == "step" and (event.training, event.step) in ends:
+            place = event.training, event.hook, event.step - 1
+            known = known + [it for it in alone.events if (it.training, it.hook, it.step) == place]
         if not known:
             continue
         expected = min(known, key=lambda other: len(_unequal(event.job, other.job)))
@@ -158,6 +171,8 @@ def _values(
         if has_same_bits and event.bits != expected.bits:
             name = _unequal(event.bits, expected.bits)[0]
             yield _differs("the end's bits: ", name, trace, event, event.bits, expected.bits)
+        if not alone.first_weights:
+            continue
         gap = math.dist(event.weights, expected.weights)
         if gap > _NEAR * (way := math.dist(expected.weights, alone.first_weights)):
             detail = f"{trace.island}: {gap:.3g} from the weights alone, which have gone {way:.3g}"
@@ -191,22 +206,28 @@ def _agreement(shown: list[tuple[Trace, list[Event]]]) -> Iterator[Difference]:
 
 
 def _samples(
-    program: Program, alone: Trace, job: list[Trace], has_same_rows: bool
+    program: Program, alone: Trace, job: list[Trace], ends: Ends, has_same_rows: bool
 ) -> Iterator[Difference]:
-    found = _by_epoch([batch for trace in job for batch in trace.batches])
-    kept = _by_epoch([batch for trace in job if trace.has_ended for batch in trace.batches])
-    is_disturbed = any(trace.enters for trace in job)
+    every = [batch for trace in job for batch in trace.batches]
+    kept = [batch for trace in job if trace.has_ended for batch in trace.batches]
+    # A batch at the count between two epochs belongs to the second, or else to a further step.
+    between = [batch for batch in every if (batch.training, batch.step) in ends]
+    found = _by_epoch(every)
+    sure, once = (_by_epoch([b for b in side if b not in between]) for side in (every, kept))
     for epoch, expected in _by_epoch(alone.batches).items():
-        place, batches = f"training {epoch[0]}, epoch {epoch[1]}", found[epoch]
-        indices, wanted = ({batch.index for batch in side} for side in (batches, expected))
-        if indices - wanted or (indices != wanted and not _has_lost(job)):
+        place = f"training {epoch[0]}, epoch {epoch[1]}"
+        indices, wanted = ({batch.index for batch in side} for side in (sure[epoch], expected))
+        if indices - wanted or (indices != wanted and not ends):
             yield Difference("batch_idx", f"{place}: {sorted(indices)}, alone {sorted(wanted)}")
-        if program.rows and (unused := set(range(program.rows)) - set(_rows(batches))):
+        further = [b for b in between if (b.training, b.step) == (epoch[0], expected[-1].step + 1)]
+        if unused := set(range(program.rows)) - set(_rows(found[epoch] + further)):
             yield Difference("unused samples", f"{place}: {sorted(unused)}")
-        if twice := sorted(row for row, count in _rows(kept[epoch]).items() if count > 1):
+        if twice := sorted(row for row, count in _rows(once[epoch]).items() if count > 1):
             yield Difference("samples used twice", f"{place}: {twice}")
-        if not is_disturbed:
-            yield from _steps(place, batches, expected, has_same_rows, len(job) > 1)
+        if not any(trace.enters for trace in job):
+            yield from _steps(place, found[epoch], expected, has_same_rows, len(job) > 1)
+    if program.rows and (surplus := _rows(kept) - _rows(alone.batches)):
+        yield Difference("samples used twice", f"in all epochs together: {sorted(surplus)}")
 
 
 def _steps(

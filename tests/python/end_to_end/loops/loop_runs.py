@@ -96,6 +96,7 @@ class _Job(Job):
             is_first_part=self._is_first_part,
             in_job=True,
             pause=partial(self.probe, island, None),
+            has_no_effect=self._is_repeating,
             enters=len(self.lives) >= self.history.islands,
         )
         self._traces.append(trace)
@@ -104,6 +105,10 @@ class _Job(Job):
 
     def _life(self) -> Life:
         return self._running[current_task().process.name][1]
+
+    def _is_repeating(self) -> bool:
+        session = self._life().session
+        return session is not None and session.script.is_repeating
 
     def _session_settings(self, resolve, given: dict):
         return resolve(self.settings_of(self._life()) | given)

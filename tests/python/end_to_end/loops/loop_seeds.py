@@ -25,6 +25,7 @@ from pathlib import Path
 
 if __name__ == "__main__":
     sys.path[:0] = [str(Path(__file__).parents[2])]
+    sys.modules["torchao"] = None  # It only slows the imports.
 
 import loop_runs
 from loop_comparison import Difference, differences
@@ -33,7 +34,7 @@ from loop_traces import Trace
 
 from in_memory.threads import Hangs
 
-LIBRARIES = ("lightning",)
+LIBRARIES = ("lightning", "transformers", "trl", "accelerate")
 
 
 @dataclass(frozen=True, kw_only=True)

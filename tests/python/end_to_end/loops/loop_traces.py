@@ -64,8 +64,9 @@ class Batch:
 
 @dataclass(kw_only=True)
 class Trace:
-    """`pause` takes a step's time, and faults strike in it. A trace that `enters` belongs to a
-    restarted or joining island."""
+    """`pause` takes a step's time, and faults strike in it. A step that `has_no_effect` only
+    lets a restarted loop reach the code after an epoch, and is left out. A trace that `enters`
+    belongs to a restarted or joining island."""
 
     island: str
     out: Path
@@ -73,6 +74,7 @@ class Trace:
     is_first_part: bool
     in_job: bool
     pause: Callable[[], None] = lambda: None
+    has_no_effect: Callable[[], bool] = lambda: False
     enters: bool = False
     events: list[Event] = field(default_factory=list)
     batches: list[Batch] = field(default_factory=list)
@@ -100,7 +102,8 @@ def this_run() -> tuple[Path, Path, bool, bool]:
 def note(hook: str, epoch: int, step: int, scope: str = "own", **values) -> None:
     trace = _trace()
     place = {"training": trace.training, "epoch": epoch, "step": step}
-    trace.events.append(Event(hook=hook, scope=scope, **place, **values))
+    if not trace.has_no_effect():
+        trace.events.append(Event(hook=hook, scope=scope, **place, **values))
 
 
 def pause() -> None:
@@ -111,7 +114,8 @@ def pause() -> None:
 
 def trains(epoch: int, step: int, rows, index: int | None = None) -> None:
     """Notes a batch of the step that follows `step` others."""
-    trace = _trace()
+    if (trace := _trace()).has_no_effect():
+        return
     place = {"training": trace.training, "epoch": epoch, "step": step, "index": index}
     is_new = not trace.batches or trace.batches[-1].step != step
     trace.batches.append(Batch(**place, rows=tuple(map(int, rows)), after=len(trace.events)))
@@ -120,7 +124,7 @@ def trains(epoch: int, step: int, rows, index: int | None = None) -> None:
 
 
 def begins(model) -> None:
-    """Notes the weights before the first training."""
+    """Notes the first weights, if a job must take them about the way that they go alone."""
     _trace().first_weights = _flat(model)
 
 
