@@ -155,6 +155,10 @@ class SparseLayout:
             self._pools[threads] = ThreadPoolExecutor(threads, thread_name_prefix="atoll-pass")
         return list(self._pools[threads].map(work, self.parts))
 
+    def end_threads(self) -> None:
+        while self._pools:
+            self._pools.popitem()[1].shutdown()
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decoded:

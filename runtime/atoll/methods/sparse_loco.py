@@ -261,6 +261,9 @@ class SparseGather(Exchange[Mean]):
     def drop_work(self) -> None:
         self.residual.zero_()
 
+    def close(self) -> None:
+        self._layout.end_threads()
+
     def own_tensors(self) -> dict[str, torch.Tensor]:
         return {"residual": self.residual}
 

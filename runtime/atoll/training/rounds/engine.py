@@ -457,6 +457,11 @@ class Rounds:
     def release(self) -> None:
         """Ends the method with its session. Another may get its model and its optimizer."""
         self._is_released = True
+        self.schedule.close()
+        self.ops.close()
+        self.exchange.close()
+        self.server.close()
+        self.shared.state.close()
         self.accounting.commands.rate.release()
         self.checks.outliers.close()
         self.script.room.close()

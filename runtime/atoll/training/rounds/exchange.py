@@ -231,6 +231,9 @@ class Exchange(Adjustable, ABC, Generic[Result]):
     def finish(self) -> None:
         """Cancels any work that `prepare` started."""
 
+    def close(self) -> None:
+        """Ends the exchange's own threads, once the session is closed."""
+
     def drop_work(self) -> None:
         """Forgets the island's unsent work after an outage. It must leave the exchange as a new
         joiner's is."""

@@ -108,26 +108,45 @@ class _Task(Generic[T]):
 
 
 class Background:
-    """Owns a thread, which runs from the first task until this is collected."""
+    """Owns a thread, which runs from the first task until this is closed or collected."""
 
     def __init__(self, name: str = "atoll-exchange") -> None:
         self._name = name
         self._tasks: queue.SimpleQueue[_Task[object] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
+        self._lock, self._is_closed = threading.Lock(), False
 
     def start(self, work: Callable[[], T]) -> Flight[T]:
-        """Queues `work` behind all earlier tasks."""
-        if self._thread is None:
-            self._thread = DeviceThread(
-                target=_run, args=(self._tasks,), name=self._name, daemon=True
-            )
-            self._thread.start()
+        """Queues `work` behind all earlier tasks. After `close`, the caller's thread runs it."""
         task = _Task(work)
-        self._tasks.put(task)  # type: ignore[arg-type]
+        with self._lock:
+            if not self._is_closed:
+                if self._thread is None:
+                    self._thread = DeviceThread(
+                        target=_run, args=(self._tasks,), name=self._name, daemon=True
+                    )
+                    self._thread.start()
+                self._tasks.put(task)  # type: ignore[arg-type]
+                return task
+        join(self._thread)
+        task.run()
         return task
+
+    def close(self) -> None:
+        """Ends the thread after its tasks, and waits a limited time for that."""
+        with self._lock:
+            self._is_closed = True
+            self._tasks.put(None)
+        join(self._thread)
 
     def __del__(self) -> None:
         self._tasks.put(None)
+
+
+def join(thread: threading.Thread | None) -> None:
+    """Waits for a thread that was told to end, unless its work takes long or cannot complete."""
+    if thread is not None and thread is not threading.current_thread():
+        thread.join(_EXIT_WAIT_S)
 
 
 def _run(tasks: queue.SimpleQueue[_Task[object] | None]) -> None:

@@ -145,6 +145,14 @@ class OpQueue:
             self._release(self.staged)
         self.staged = None
 
+    def close(self) -> None:
+        """Ends the exchange thread. The closed session has failed the ops in flight."""
+        for op in list(self.in_flight):
+            op.staged.is_oldest.set()  # Nobody will absorb those before it.
+        if (thread := self.thread) is not None:
+            self.thread = None
+            thread.close()
+
     def _release(self, staged: Staged) -> None:
         if staged.chunks is not None:
             staged.chunks.end()

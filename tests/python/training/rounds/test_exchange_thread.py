@@ -1,9 +1,15 @@
-"""Background work yields to the loop, and never for good."""
+"""Background work yields to the loop, never for good, and ends with the session."""
 
 import threading
 
+import pytest
+import torch
+
+import atoll
+from atoll.methods import sparse
 from atoll.training.rounds import exchange_thread
 from atoll.training.rounds.exchange_thread import Background, RightOfWay
+from in_memory.host import Host
 
 
 def test_work_begins_when_the_loop_has_left(monkeypatch):
@@ -21,3 +27,58 @@ def test_a_loop_that_keeps_its_right_of_way_blocks_no_work():
     with right:
         background.start(lambda: (right.yield_(), began.set()))
         assert began.wait(60)
+
+
+def test_closing_does_not_wait_for_good_for_work_that_cannot_end(monkeypatch):
+    monkeypatch.setattr(exchange_thread, "_EXIT_WAIT_S", 0.01)
+    background, may_end = Background(), threading.Event()
+    flight = background.start(may_end.wait)
+    background.close()
+    assert not flight.done()
+    may_end.set()
+    assert flight.result()
+
+
+def test_work_after_the_end_runs_in_the_callers_thread():
+    background = Background()
+    before = background.start(threading.current_thread)
+    background.close()
+    assert not before.result().is_alive()
+    assert background.start(threading.current_thread).result() is threading.current_thread()
+
+
+@pytest.mark.in_memory
+@pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "ops_in_flight"])
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("Auto", {}),
+        ("DiLoCo", {"overlap": "delayed", "codec": "int4"}),
+        ("DiLoCo", {"quorum": 1}),
+        ("SparseLoCo", {}),
+    ],
+    ids=["auto", "delayed", "quorum", "sparse"],
+)
+def test_no_thread_outlives_the_session(name, options, is_finished, monkeypatch):
+    monkeypatch.setattr(sparse, "free_threads", lambda: 2)
+    left, data = {}, torch.utils.data.TensorDataset(torch.ones(400, 8))
+
+    def train(island):
+        model = torch.nn.Linear(8, 8)
+        inner = torch.optim.SGD(model.parameters(), lr=0.01)
+        session = atoll.join({**host.settings, "island": island})
+        outer = getattr(atoll, name)(session, model, inner, sync_every=4, **options)
+        for step, (x,) in enumerate(session.batches(data, batch_size=2, steps=12), 1):
+            model(x).square().mean().backward()
+            inner.step()
+            outer.step()
+            if step == 8 and not is_finished:
+                break
+        session.close()
+        left[island] = host.scheduler.threads_of(processes[island])
+
+    with Host(min_islands=2) as host:
+        processes = {x: host.start(x, lambda x=x: train(x)) for x in "ab"}
+        while len(left) < 2:
+            host.scheduler.sleep(0.1)
+    assert left == {"a": ["main"], "b": ["main"]}

@@ -122,7 +122,7 @@ class PastSteps:
     def of_ops(self, indices: range) -> list[tuple[ListedStep, torch.Tensor]] | None:
         """Returns these ops' steps, each with its table and pieces, or None if one is not kept.
         It waits for those that are being packed."""
-        with contextlib.suppress(RuntimeError):  # The interpreter is ending.
+        with contextlib.suppress(RuntimeError):  # It is closed, or the interpreter is ending.
             self._packer.submit(bool).result()
         with self._lock:
             kept = {step.op_index: (step, data) for step, data in self._steps.values()}
@@ -212,6 +212,10 @@ class PastSteps:
         """Notes that a fragment has taken a step that is not recorded."""
         if self._steps or self._packing:
             self._packer.submit(self._drop, fragment)
+
+    def close(self) -> None:
+        """Ends the thread, once it has packed its steps. They stay for followers."""
+        self._packer.shutdown()
 
     def _drop(self, fragment: int) -> None:
         """Frees a fragment's steps, which no longer lead to its present state."""

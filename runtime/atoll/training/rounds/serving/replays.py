@@ -60,6 +60,7 @@ class Replays:
         self._right_of_way = right_of_way
         self._past: PastSteps | None = None
         self._intake = Intake()
+        self._is_closed = False
 
     def enable(self, codec: str | None) -> None:
         """Called by an exchange whose results, sent in `codec`, can be replayed."""
@@ -69,6 +70,11 @@ class Replays:
             if whole > _LARGE_STATE_BYTES:
                 shared.state.limit_versions(self._attachments.drop_former)
 
+    def close(self) -> None:
+        self._is_closed = True
+        if self._past is not None:
+            self._past.close()
+
     @property
     def is_enabled(self) -> bool:
         return self._past is not None
@@ -77,7 +83,7 @@ class Replays:
         self, staged: Staged, exchanged: Exchanged, replaced: tuple[TensorEntry, ...]
     ) -> None:
         """Keeps the result of the op that has just replaced this version of its fragment."""
-        if self._past is None or not replaced:
+        if self._past is None or self._is_closed or not replaced:
             return
         if exchanged.result is None:
             self._past.skip(staged.fragment)

@@ -67,6 +67,7 @@ class StateServer:
         self.kept_slices = KeptSlices(
             shared.session, shared.island, layout.memory if is_ddp else None
         )
+        self._kept_thread = Background("atoll-kept")
         self._restored_kept: KeptSnapshot | None = None
         self._inner_settings: Settings = {}
         self.has_old_theta = False
@@ -82,7 +83,7 @@ class StateServer:
         job's."""
         self._inner_settings, after = inner_settings, 1 + len(self._state.tensor_names)
         session, beside, budget = self._session, self._attachments, self.shared.budget
-        start = Background("atoll-kept").start
+        start = self._kept_thread.start
         downloads = KeptDownloads(session, budget, start, after=after, most_bytes=kept.most_bytes)
         resting = RestingObjects(
             session, beside, kept, self.kept_slices, budget, downloads, place=FREE_PLACE
@@ -162,6 +163,10 @@ class StateServer:
         """Makes this island a joiner again."""
         self.unpublish()
         self.kept_sync.drop_work(self.shared.round)
+
+    def close(self) -> None:
+        self._kept_thread.close()
+        self.replays.close()
 
     # --- as a joiner ------------------------------------------------------------------------------
 

@@ -185,6 +185,9 @@ class OuterState:
         if not self._write_back.is_idle:
             self._write_back.later(lambda: None).result()
 
+    def close(self) -> None:
+        self._write_back.close()
+
     def keep_for_restart(self, fragment: int) -> None:
         """Brings the home of a fragment up to date, if that outlives the process."""
         if self._memory is not None:

@@ -184,6 +184,10 @@ class WriteBack:
         else:
             self.later(work)
 
+    def close(self) -> None:
+        """Ends the thread. Whoever needs a home afterwards makes the copy."""
+        self._thread.close()
+
 
 def _copy(sources: Vectors, targets: Vectors) -> None:
     for kind, source in sources.items():

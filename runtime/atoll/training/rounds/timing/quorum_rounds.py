@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, assert_never
 from atoll import errors
 from atoll.system.accelerator.threads import DeviceThread
 from atoll.training.island.vote import Topic
-from atoll.training.rounds import schedule
+from atoll.training.rounds import exchange_thread, schedule
 from atoll.training.rounds.repeating import warn_of_measured_links
 from atoll.training.rounds.timing import quorum_record
 from atoll.training.rounds.timing.merge import KeepWork
@@ -125,6 +125,11 @@ class QuorumRounds(Schedule):
             self._stop_watcher()
             self._steps_at_launch, self._is_model_stale = self._steps, False
             self._is_overdue = threading.Event()
+
+    def close(self) -> None:
+        watcher = self._watcher
+        self._stop_watcher()
+        exchange_thread.join(watcher)
 
     def on_extra_op(self) -> None:
         with self._changed:

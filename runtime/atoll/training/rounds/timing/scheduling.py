@@ -96,6 +96,9 @@ class Schedule(Adjustable, ABC):
     def on_expelled(self) -> None:
         """Stops the schedule's threads, in all processes alike. `on_joined` may follow."""
 
+    def close(self) -> None:
+        """Ends the schedule's threads for good, once the session is closed."""
+
     def drop_work(self) -> None:
         """Forgets what belongs to the island's unsent work, after an outage."""
 
