@@ -25,7 +25,7 @@ def show(hook, scope, step, **job):
     note(hook, step // STEPS_AN_EPOCH, step, scope, job=job | {{"learning rate": rate}}, own=own,
         bits=dict(weights=digest(net)))
 
-for training in range({trainings}):
+for training in range(1 if IS_FIRST_PART else {trainings}):
     inner = torch.optim.{optimizer}
     loader = DataLoader(data, {batch}, shuffle={is_shuffled}, drop_last={drop_last})
     model, inner, loader = accelerator.prepare(net, inner, loader)
@@ -98,7 +98,10 @@ def drawn(draw: Draw, setting: Setting) -> Program:
     has_decisions = not (by_steps or resume)
     schedule = draw("schedule", "", *_BY_STEP, *(_BY_EPOCH if has_decisions else ()), p=0.75)
     made_schedule, after_epoch = _BY_EPOCH.get(schedule, (_BY_STEP.get(schedule), ""))
-    saves = draw("save_state", "", "steps", *["epoch"] * (not by_steps), p=0.4)
+    # A job that resumes in the code after an epoch runs that code again, and would save again.
+    saves = draw(
+        "save_state", "", "steps", *["epoch"] * (not by_steps and resume != "epoch"), p=0.4
+    )
     after_epoch = [_AFTER_EPOCH, after_epoch, _SAVE.format("{epoch}") * (saves == "epoch")]
     between = ["if done % 4 == 0:\n    " + _SAVE.format("{done}")] * (saves == "steps")
     if clamps := draw("clamping", False, True, p=0.1):

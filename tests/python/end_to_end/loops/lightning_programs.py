@@ -240,6 +240,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
     has_equal_shares = not (
         setting.faults or batch % setting.islands or more % (batch * accumulate)
     )
+    has_equal_shares &= accumulate in (1, setting.islands)
     inner = draw("optimizer", "SGD", "momentum", "AdamW", p=0.3)
     text = _SCRIPT.format(
         rows=rows,

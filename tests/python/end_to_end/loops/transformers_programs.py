@@ -94,9 +94,10 @@ else:
     {again}
 """
 _CLAMP = """\
+clamped = [*model.parameters()][-2]
 class Clamp(TrainerCallback):
     def on_step_end(self, *_, **__):
-        [*model.parameters()][-2].data.clamp_(-0.2, 0.2)
+        clamped.data.clamp_(-0.2, 0.2)
 """
 _THAW = """\
 class Thaw(TrainerCallback):
@@ -107,7 +108,7 @@ _WEIGHTS = {
     "clamping": (
         _CLAMP,
         "Clamp()",
-        "is_clamped=bool([*model.parameters()][-2].abs().max() <= 0.2)",
+        "is_clamped=bool(clamped.abs().max() <= 0.2)",
     ),
     "thawing": (_THAW, "Thaw()", ""),
 }
@@ -171,14 +172,15 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
 
     weights = draw("weights", "", *_WEIGHTS, p=0.15)
     classes, callback, facts = _WEIGHTS.get(weights, ("", "", ""))
-    callbacks = [callback, patience and f"EarlyStoppingCallback({patience})"]
+    callbacks = [
+        callback,
+        patience and f"EarlyStoppingCallback(99 if IS_FIRST_PART else {patience})",
+    ]
     if flag and not (flag == "evaluate" and evaluates == "no"):
         callbacks.append(f"Sets('should_{flag}', STEPS_AN_EPOCH + 1)")
     saved = {"end": 2 * steps_an_epoch, "inside": steps_an_epoch + 1}.get(resume, steps_an_epoch)
     first = f"Sets('should_training_stop', {saved + 1})"
     first = "num_train_epochs=2, max_steps=-1" if resume == "end" else first
-    if resume:  # The first part must reach its checkpoint.
-        callbacks[1] = patience and f"*[{callbacks[1]}] * (not IS_FIRST_PART)"
     words = [f"{name}={value!r}" for name, value in arguments.items()]
     words += filter(None, [task.arguments, task.in_order * (not is_shuffled)])
     text = _SCRIPT.format(
@@ -245,9 +247,12 @@ def _recording(hook: str, scope: str):
             agreed["evaluated weights"] = bits["weights"]
         if hook == "on_save":
             job |= {"files": files(), **_best(state)}
+            own["best checkpoint"] = os.path.basename(state.best_model_checkpoint or "")
         name = " ".join([hook, *(name for name in _LOGS if name in logs)])
         epoch = self.epoch_of(state.global_step - (hook in _AFTER_STEP))
-        note(name, epoch, state.global_step, scope, job=job, own=own, bits=bits, agreed=agreed)
+        of_evaluation = "opening" if args.eval_on_start else "job"
+        whose = of_evaluation if hook == "on_evaluate" or "eval_metric" in logs else scope
+        note(name, epoch, state.global_step, whose, job=job, own=own, bits=bits, agreed=agreed)
 
     return record
 
@@ -258,11 +263,12 @@ for _hook, _scope in (_BEFORE_STEP | _AFTER_STEP).items():
 
 
 def _best(state: transformers.TrainerState) -> dict:
-    folder = os.path.basename(state.best_model_checkpoint or "")
-    return {"best checkpoint": folder, "best metric": state.best_metric}
+    return {"best step": state.best_global_step, "best metric": state.best_metric}
 
 
 def decisions(trainer: transformers.Trainer) -> dict:
     history = trainer.state.log_history
     logged = [(entry["step"], name) for entry in history for name in _LOGS if name in entry]
-    return _best(trainer.state) | {"log_history": logged}
+    # A further step may log its loss under the number of the step before.
+    once = [it for at, it in enumerate(logged) if it[1] != "loss" or it not in logged[:at]]
+    return _best(trainer.state) | {"log_history": once}

@@ -1,0 +1,98 @@
+"""A trainer in a job does what it does alone. `loop_seeds.py SEED --library L` explains a seed."""
+
+from dataclasses import replace
+from functools import cache
+
+import loop_seeds
+import pytest
+from loop_comparison import differences
+from loop_programs import Setting
+from loop_traces import END
+
+ONCE_FAILED = {
+    "BackboneFinetuning": ("lightning", 2),
+    "batch_idx with accumulation, and a hidden folder": ("lightning", 3),
+    "an earlier checkpoint with a schedule by epochs": ("lightning", 16),
+    "SWA with BatchNorm": ("lightning", 21),
+    "early stopping on the training loss": ("lightning", 89),
+    "state.epoch after an earlier checkpoint": ("transformers", 5),
+}
+SEEDS = 60
+
+
+def outcome_of(library, seed, **choices):
+    pytest.importorskip(library)
+    return loop_seeds.run(library, seed, {name: str(value) for name, value in choices.items()})
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ONCE_FAILED)
+def test_a_seed_that_once_failed(name):
+    outcome = outcome_of(*ONCE_FAILED[name])
+    assert not outcome.differences, str(outcome)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("library", loop_seeds.LIBRARIES)
+def test_a_job_is_like_the_run_alone(library, seed):
+    outcome = outcome_of(library, seed)
+    assert not outcome.differences, str(outcome)
+
+
+# --- the comparison notices what is put into a job's traces ---------------------------------------
+
+
+@cache
+def sound(islands):
+    outcome = outcome_of("accelerate", None, islands=islands, schedule="step", save_state="epoch")
+    assert not outcome.differences, str(outcome)
+    return outcome
+
+
+def in_event(hook, group, **values):
+    def change(trace):
+        at = max(at for at, event in enumerate(trace.events) if event.hook == hook)
+        event = trace.events[at]
+        changed = replace(event, **{group: getattr(event, group) | values})
+        return replace(trace, events=[*trace.events[:at], changed, *trace.events[at + 1 :]])
+
+    return change
+
+
+def without(hook):
+    def change(trace):
+        at = next(at for at, event in enumerate(trace.events) if event.hook == hook)
+        return replace(trace, events=trace.events[:at] + trace.events[at + 1 :])
+
+    return change
+
+
+def untrained(trace):
+    last = replace(trace.events[-1], weights=trace.first_weights)
+    return replace(trace, events=[*trace.events[:-1], last])
+
+
+BUGS = {
+    "one island: hooks": (1, without("backward")),
+    "one island: weights": (1, in_event("backward", "bits", weights="other")),
+    "one island: sync_gradients": (1, in_event("backward", "own", sync_gradients=False)),
+    "events": (2, without("epoch")),
+    "learning rate": (2, in_event("step", "job", **{"learning rate": 0.004})),
+    "hidden files": (2, in_event(END, "job", files=(".atoll",))),
+    "files": (2, in_event(END, "job", files=())),
+    "islands disagree: weights": (2, in_event(END, "agreed", weights="other")),
+    "far weights": (2, untrained),
+    "unused samples": (2, lambda trace: replace(trace, batches=trace.batches[1:])),
+    "samples used twice": (2, lambda trace: replace(trace, batches=trace.batches * 2)),
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", BUGS)
+def test_the_comparison_notices(kind):
+    islands, change = BUGS[kind]
+    outcome, setting = sound(islands), Setting(islands=islands, faults=(), method="")
+    job = [change(outcome.job[0]), *outcome.job[1:]]
+    found = differences(outcome.program, setting, outcome.alone, job)
+    assert kind in [difference.kind for difference in found]
