@@ -167,7 +167,9 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
         if not arguments["eval_delay"] and draw("load_best", False, True, p=0.35):
             arguments["load_best_model_at_end"], saves = True, evaluates
     arguments |= {"save_strategy": saves, "save_steps": interval}
-    if saves != "no":
+    again = draw("again", "", *_AGAIN, p=0.15)
+    # Which checkpoints a second training removes depends on whether they are a real second apart.
+    if saves != "no" and not again:
         arguments["save_total_limit"] = draw("save_total_limit", None, 1, 2, p=0.5)
 
     weights = draw("weights", "", *_WEIGHTS, p=0.15)
@@ -196,7 +198,7 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
         saved=saved,
         first=first,
         resume=f", resume_from_checkpoint=str(EARLIER / 'checkpoint-{saved}')" * bool(resume),
-        again=_AGAIN.get(draw("again", "", *_AGAIN, p=0.15), ""),
+        again=_AGAIN.get(again, ""),
     )
     whole = rows * (not (is_cut or drop_last))
     return Program(text=HEAD + text, is_shuffled=is_shuffled, rows=whole, first_part=made)
