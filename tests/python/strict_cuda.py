@@ -16,6 +16,7 @@ a tensor's memory away, as the next run of a CUDA graph does with its results.
 """
 
 import contextlib
+import ctypes
 import os
 import runpy
 import sys
@@ -240,14 +241,13 @@ def check_error(status):
 
 def with_watchdog(collective):
     """A collective of NCCL does not raise when a process is gone. It hangs until torch's watchdog
-    aborts the process, unless that is told not to."""
+    ends the process by an uncaught exception on its own thread."""
 
     def call(*values, **named):
         try:
             return collective(*values, **named)
         except RuntimeError:
-            if os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in "13":
-                os.abort()
+            threading.Thread(target=ctypes.CDLL("libstdc++.so.6")["_ZSt9terminatev"]).start()
             threading.Event().wait()
 
     return call

@@ -110,7 +110,7 @@ class Handover:
         rank = config.rdzv_configs.get("rank", os.environ.get("SLURM_NODEID"))
         found = Launch(
             words=words,
-            env=dict(os.environ),
+            env={"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ},  # as torchrun's agent
             folder=os.getcwd(),
             processes=config.nproc_per_node,
             nodes=config.max_nodes,

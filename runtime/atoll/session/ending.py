@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from atoll import errors
 from atoll.control.membership.messages import Departure
+from atoll.session import aborts
 from atoll.storage.checkpoint import status as statuses
 from atoll.storage.checkpoint.last_round import LastRound
 from atoll.system.accelerator.threads import DeviceThread
@@ -86,6 +87,7 @@ class Ending:
         if self._settings.launcher_socket is not None and self._settings.coordinator is not None:
             self._socket = _connect(self._settings.launcher_socket)
             self._send()  # Only a process that has named its island gets orders.
+            aborts.hold(self, self._before_abort, self.wait)
         self._thread = DeviceThread(target=self._watch, name="atoll-ending", daemon=True)
         self._thread.start()
         atexit.register(self._at_exit, os.getpid())
@@ -137,6 +139,7 @@ class Ending:
         if thread is None:
             return None
         atexit.unregister(self._at_exit)
+        aborts.release(self)
         self._closing.set()
         thread.join()
         self.wants_own = False
@@ -152,6 +155,13 @@ class Ending:
             url = committed.stored_at.shared.root.url
             logger.error("%s is stored in %s instead (%s)", what, url, status.problem)
         return None
+
+    def _before_abort(self) -> None:
+        """Leaves as after an error, so that the island's other processes store their parts too."""
+        if self._client.membership().ended is None:
+            self._client.leave(Departure.CRASHED, _LEAVE_S)
+        if self.may_hold_the_last_copy:
+            self.last.store()
 
     def _at_exit(self, pid: int) -> None:
         if os.getpid() == pid and self.last.committed is not None:

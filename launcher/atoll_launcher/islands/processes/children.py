@@ -231,8 +231,9 @@ class Children:
         traceback."""
         since_s = self._loop.time() - TRACEBACK_GRACE_S
         failing = any((child.traceback_at_s or -math.inf) > since_s for child in others)
-        # A process that a signal has ended has taken its part of the checkpoint along.
-        may_save = not any(failed.signal for failed in self._failed.get(island, ()))
+        # A process that a signal has ended has taken its part of the checkpoint along. One that
+        # aborts may have stored it before (`atoll.session.aborts`).
+        may_save = {end.signal for end in self._failed.get(island, ())} <= {0, signal.SIGABRT}
         if not failing and not (may_save and self._is_saving(island)):
             self.kill(island)
             return

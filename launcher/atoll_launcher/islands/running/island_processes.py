@@ -21,10 +21,6 @@ from atoll_launcher.machine.ports import free_port
 from atoll_launcher.settings import IslandPlan, island_environment
 from atoll_launcher.watch.events import Kind
 
-_PATIENT_NCCL = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_ENABLE_MONITORING": "0"}
-"""torch would abort a process whose collective has failed, with its state on the accelerator. The
-launcher ends an island that has failed or hangs, and has it store its round first."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessCallbacks:
@@ -91,7 +87,6 @@ class IslandProcesses:
             ProcessPlan(
                 label=island.label(local),
                 env={
-                    **(_PATIENT_NCCL if self._plan.hang_s else {}),
                     **(gloo_variables(self.nodes.own_addresses) if self.nodes else {}),
                     **self._held_files.variables(island.label(local)),
                     **island_environment(

@@ -115,9 +115,9 @@ def test_each_process_starts_as_it_would_alone(site, command, count):
     for island in ("island-0", "island-1"):
         for wanted, got in zip(notes(site, "alone"), notes(site, island), strict=True):
             assert (got["argv"], got["folder"]) == (wanted["argv"], wanted["folder"])
-            wanted["env"]["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # atoll's watchdog replaces it.
             names = [name for name in wanted["env"] if not name.startswith(OWN)]
             assert {n: got["env"].get(n) for n in names} == {n: wanted["env"][n] for n in names}
+            assert {name for name in got["env"] if "NCCL" in name} <= {*names}
 
 
 @pytest.mark.processes
