@@ -132,7 +132,9 @@ class RunSettings(RelaySettings):
         "lost unless the script saves it.",
     )
     quiet: bool = setting(False, "Do not show what the islands print; their logs have it.")
-    plain: bool = setting(False, "Print plain lines, even on a terminal.")
+    plain: bool = setting(
+        False, "Print a line for every event and round, and the output of all islands."
+    )
     metrics_port: int = setting(
         0,
         "First of the consecutive metrics ports of the coordinator and the islands; 0: any; "

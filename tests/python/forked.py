@@ -271,8 +271,8 @@ def _open_streams() -> None:
 def _serve_islands(words: list[str]) -> list[str]:
     """Give a launcher a server of its own, because a process can adopt only its descendants.
     Return the launcher's words in the launcher, and the script's in each of its islands."""
+    from atoll_launcher.inside import bootstrap
     from atoll_launcher.islands.processes import children
-    from atoll_launcher.machine import bootstrap
 
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if os.fork():

@@ -183,7 +183,13 @@ class Launcher:
     `hosts` is a line of its /etc/hosts, and `options` are those of `forked.Popen`."""
 
     def __init__(
-        self, folder: Path, arguments: list[str], *, hosts: str = "", **options: Any
+        self,
+        folder: Path,
+        arguments: list[str],
+        *,
+        hosts: str = "",
+        is_plain: bool = True,
+        **options: Any,
     ) -> None:
         self.log_dir = folder / "logs"
         fifo = folder / "events"
@@ -194,6 +200,7 @@ class Launcher:
         self.events: list[dict[str, Any]] = []
         self._unread = 0
         run, *rest = arguments
+        rest = ["--plain"] * (is_plain and run == "run") + rest
         if hosts:
             (folder / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}\n")
             options["hosts"] = folder / "hosts"

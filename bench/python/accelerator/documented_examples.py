@@ -91,6 +91,7 @@ def run(command: str, folder: Path, limit_s: float = LIMIT_S) -> tuple[int | Non
     (folder / "examples").symlink_to(ROOT / "examples")
     program, *words = command.split()
     words = ["-m", "atoll_launcher", *words] if program == "atoll" else words
+    words[3:3] = ["--plain"] * (program == "atoll")  # Any island's trouble counts.
     began_s, path = time.monotonic(), folder / "output"
     env = {**os.environ, "PYTHONUNBUFFERED": "1"}
     with path.open("w") as log:

@@ -20,22 +20,25 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any, NoReturn
 
 from atoll.system import process_table
+from atoll.system.libraries import releases
 from atoll.system.libraries.after_import import LIGHTNING, around
 from atoll.trainers.tools import vllm_servers
 from atoll_launcher.inside import refusals
+from atoll_launcher.inside.inheritance import inherited, keep_program
 from atoll_launcher.inside.request import DONE, MARK, SOCKET, Launch
 
 _OWN_RANK = "--local_rank=${local_rank}"
 _WAIT = "import os, sys; sys.exit(not os.read(int(sys.argv[1]), 1))"
 _AGENT = "_ATOLL_AGENT"
 """Tells a worker the process that has started it, and the number of machines."""
-_TRAINS = signal.SIGRTMIN + 3
-"""A worker that begins to train sends this to that process."""
+_TRAINS, _REPEATS = signal.SIGRTMIN + 3, signal.SIGRTMIN + 4
+"""A worker that begins to train sends one to that process, the second for `Launch.repeats`."""
 _OF_ISLANDS = ("ATOLL_ISLAND", "ATOLL_JOB", "ATOLL_RESTART", "ATOLL_SHARD", "ATOLL_SHARDS")
 
 
@@ -49,7 +52,11 @@ class Handover:
     def __init__(self, folder: str) -> None:
         self._folder = folder
         words = (sys.executable, *sys.orig_argv[1:])
-        self._own = Launch(words=words, env=dict(os.environ), folder=os.getcwd(), trains=True)
+        keep_program()
+        self._own = Launch(
+            words=words, env=dict(os.environ), folder=os.getcwd(), inherited=inherited()
+        )
+        releases.logger.setLevel(logging.ERROR)  # The islands will warn.
         self._for_workers: Mapping[str, str | None] | None = None
         try:
             with open(os.path.join(folder, MARK), "rb") as file:
@@ -63,8 +70,10 @@ class Handover:
         around(type(os.environ), "__getitem__", self._look_up)
 
     def hooks(self) -> dict[str, Callable[[Any], None]]:
+        begin = partial(self._hand_over, True)
+
         def trains(owner: str, name: str) -> Callable[[Any], None]:
-            return lambda one: around(getattr(one, owner, one), name, self._train)
+            return lambda one: around(getattr(one, owner, one), name, begin)
 
         hooks: dict[str, Callable[[Any], None]] = {
             "torch.distributed.launcher.api": lambda one: around(one, "launch_agent", self._agent),
@@ -116,11 +125,12 @@ class Handover:
             nodes=config.max_nodes,
             node=None if rank is None else int(rank),
             master=config.rdzv_endpoint,
+            inherited=inherited(by_child=True),
         )
 
-        def leave() -> NoReturn:
+        def leave(training: Launch) -> NoReturn:
             logging.disable(logging.WARNING)  # torchrun would report each worker's end.
-            raise _Trains
+            raise _Trains(training)
 
         if (variables := self._try_alone(found, leave)) is None:
             return {}
@@ -129,13 +139,14 @@ class Handover:
             for name in (name for name, one in variables.items() if one is None):
                 del os.environ[name]
             return launch(config, program, arguments, **rest)
-        except _Trains:
+        except _Trains as left:
+            (training,) = left.args
             logging.disable(logging.NOTSET)
         finally:
             os.environ.pop(_AGENT, None)
             os.environ.update({name: found.env[name] for name in variables.keys() & found.env})
         gc.collect()  # The islands need the port of torchrun's store.
-        self._ask(replace(found, trains=True))
+        self._ask(training)
         return {}
 
     def _single(self, prepare: Callable[..., Any], arguments: Any) -> Any:
@@ -145,7 +156,8 @@ class Handover:
             self.refuse(
                 "atoll cannot start processes through mpirun; use torchrun or --nproc-per-node"
             )
-        if self._ask(Launch(words=tuple(words), env=env, folder=os.getcwd())) is None:
+        found = Launch(words=words, env=env, folder=os.getcwd(), inherited=inherited(by_child=True))
+        if self._ask(found) is None:
             return [sys.executable, "-IS", "-c", ""], env
         return words, env
 
@@ -166,10 +178,11 @@ class Handover:
                 nodes=int(env["CROSS_SIZE"]),
                 node=int(env["CROSS_RANK"]),
                 master=f"{env['MASTER_ADDR']}:{env['MASTER_PORT']}",
+                inherited=inherited(by_child=True),
             )
 
-            def leave() -> NoReturn:
-                self._ask(replace(found, trains=True))
+            def leave(training: Launch) -> NoReturn:
+                self._ask(training)
                 sys.exit()
 
             if (variables := self._try_alone(found, leave)) is None:
@@ -181,7 +194,7 @@ class Handover:
         start(*args, **options)
 
     def _try_alone(
-        self, launch: Launch, leave: Callable[[], NoReturn]
+        self, launch: Launch, leave: Callable[[Launch], NoReturn]
     ) -> dict[str, str | None] | None:
         """Returns the variables with which the workers run alone, or None if islands have run them.
         If one begins to train, all are killed, and a signal's handler calls `leave`."""
@@ -190,12 +203,14 @@ class Handover:
             return None
         agent = f"{os.getpid()} {launch.nodes}"
 
-        def on_training(*_: object) -> NoReturn:
-            signal.signal(_TRAINS, lambda *_: None)
+        def on_training(received: int, _: object) -> NoReturn:
+            for number in (_TRAINS, _REPEATS):
+                signal.signal(number, lambda *_: None)
             process_table.kill(process_table.inheriting(_AGENT, agent))
-            leave()
+            leave(replace(launch, trains=True, repeats=received == _REPEATS))
 
-        signal.signal(_TRAINS, on_training)
+        for number in (_TRAINS, _REPEATS):
+            signal.signal(number, on_training)
         return variables | {_AGENT: agent}
 
     def _refuse_ssh(self, *_: Any) -> NoReturn:
@@ -207,6 +222,9 @@ class Handover:
     # --- in a process that begins to train --------------------------------------------------------
 
     def _train(self, *_: Any, **__: Any) -> NoReturn:
+        self._hand_over(False)
+
+    def _hand_over(self, repeats: bool, *_: Any, **__: Any) -> NoReturn:
         """Replaces this process by a small one that waits, so the islands get its memory."""
         distributed: Any = sys.modules.get("torch.distributed")
         has_group = (
@@ -217,14 +235,15 @@ class Handover:
             if has_group and nodes > 1:  # The other machines' workers would fail without these.
                 with contextlib.suppress(RuntimeError):
                     distributed.barrier()
-            os.kill(pid, _TRAINS)
+            _flush()
+            os.kill(pid, _REPEATS if repeats else _TRAINS)
             while True:
                 signal.pause()
         if has_group:
             self.refuse(
                 "atoll cannot take over processes that have started; use torchrun to start them"
             )
-        link = self._hand(self._own)
+        link = self._hand(replace(self._own, trains=True, repeats=repeats))
         link.set_inheritable(True)
         os.execv(sys.executable, [sys.executable, "-IS", "-c", _WAIT, str(link.fileno())])
 
@@ -247,15 +266,21 @@ class Handover:
         return None if answer == DONE else dict(json.loads(answer))
 
     def _hand(self, launch: Launch) -> socket.socket:
+        launch = replace(launch, inherited=launch.inherited.still_open())
         try:
-            return self._send(asdict(launch))
+            return self._send(asdict(launch), launch.inherited.copies)
         except OSError:
             refusals.refuse("the launcher has ended")
 
-    def _send(self, request: Mapping[str, object]) -> socket.socket:
-        sys.stdout.flush()
-        sys.stderr.flush()
+    def _send(self, request: Mapping[str, object], files: Sequence[int] = ()) -> socket.socket:
+        _flush()
         link = socket.socket(socket.AF_UNIX)
         link.connect(os.path.join(self._folder, SOCKET))
+        socket.send_fds(link, [b" "], files)
         link.sendall(json.dumps(request).encode() + b"\n")
         return link
+
+
+def _flush() -> None:
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        stream.flush()

@@ -5,12 +5,14 @@ Nothing heavy is imported here: each hook is set when the script imports the mod
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from types import MethodType
 from typing import Any
 
@@ -19,12 +21,15 @@ from atoll.system.libraries.after_import import LIGHTNING, AfterImport, around
 from atoll.trainers.tools import axolotl, vllm_servers
 from atoll.trainers.tools.huggingface_hub import guard_uploads
 from atoll.trainers.tools.trackers import guard_trackers
+from atoll_launcher.inside.inheritance import guard_input
 from atoll_launcher.inside.refusals import megatron_hooks, refuse, refuse_megatron
 from atoll_launcher.inside.request import (
     ADOPTED,
+    BEGINS,
     HANDOVER,
     NOTE,
     VARIABLE,
+    WARNS,
     WIDER,
     CallbackRequest,
     parse_method,
@@ -64,6 +69,11 @@ def install() -> None:
         return
     request = request_in(os.environ)
     trainers = Trainers(request)
+    guard_input()
+    if request.is_brief:
+        logging.setLogRecordFactory(partial(_as_note, logging.getLogRecordFactory()))
+    if "ATOLL_SHARDS" not in os.environ:
+        logging.getLogger("transformers.training_args").addFilter(_is_not_about_the_group)
     hooks: dict[str, Callable[[Any], None]] = {
         **megatron_hooks(lambda: trainers.has_joined),
         **seeding_hooks(lambda: trainers.has_joined),
@@ -99,12 +109,26 @@ def _note(text: str) -> None:
         print(NOTE + text, file=sys.stderr, flush=True)
 
 
+def _as_note(make: Callable[..., logging.LogRecord], *args: Any, **kwargs: Any) -> Any:
+    """Has the launcher show atoll's warnings, whichever island's output it passes on."""
+    record = make(*args, **kwargs)
+    if str(record.name).startswith("atoll.") and record.levelno >= logging.WARNING:
+        record.msg = f"{NOTE}{WARNS}{record.msg}"
+    return record
+
+
+def _is_not_about_the_group(record: logging.LogRecord) -> bool:
+    """An island's only process has a LOCAL_RANK too, for which Accelerate makes a process group.
+    Without a GPU, Transformers then advises torch.distributed.launch."""
+    return "process group is initialized, but parallel_mode" not in str(record.msg)
+
+
 class Trainers:
     """Gives atoll's callback to each trainer of a script that does not join by itself."""
 
     def __init__(self, request: CallbackRequest) -> None:
         self._request, self._has_added = request, False
-        self._has_called = False
+        self._has_called, self._repeats = False, request.repeats
         self.unedited = Unedited(lambda: self.has_joined, _note)
 
     @property
@@ -114,12 +138,14 @@ class Trainers:
 
     def join(self, join: Callable[..., Any], *args: Any) -> Any:
         """Surrounds the beginning of `atoll.join`."""
+        self._begin()
         self._has_called = True
         os.environ.pop(VARIABLE, None)  # The programs that it starts are no islands.
         return join(*args)
 
     def train(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Surrounds the training of Transformers' Trainer."""
+        self._begin()
         is_placed = trainer.is_model_parallel or hasattr(trainer.model, "hf_device_map")
         if trainer.args.device.type == "cuda" and not is_placed:
             self._widen(sys.modules["torch"].cuda.device_count())
@@ -127,20 +153,21 @@ class Trainers:
             return train(trainer, *args, **kwargs)
         from atoll.trainers.huggingface.callback import AtollCallback
 
-        callback = self._made(AtollCallback, pushes=trainer.args.push_to_hub)
         with self.unedited.training():
+            callback = self._made(AtollCallback, pushes=trainer.args.push_to_hub)
             return callback._add_and_train(trainer, MethodType(train, trainer), *args, **kwargs)
 
     def fit(self, fit: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Surrounds the training of Lightning's Trainer. Its tuner's trials stay local."""
+        self._begin()
         caller = sys._getframe(2).f_globals["__name__"]
         is_trial = caller.startswith(("lightning.pytorch.tuner", "pytorch_lightning.tuner"))
         if not is_trial and self._is_due(trainer.callbacks, trainer):
             from atoll.trainers.lightning.callback import AtollCallback
 
             others = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)
-            trainer.callbacks.insert(others, self._made(AtollCallback))
             with self.unedited.training():
+                trainer.callbacks.insert(others, self._made(AtollCallback))
                 return fit(trainer, *args, **kwargs)
         return fit(trainer, *args, **kwargs)
 
@@ -154,6 +181,13 @@ class Trainers:
         """Surrounds Lightning's comparison of its devices with the processes."""
         self._widen(counts.get("num_devices", 1))
         check(*args, **counts)
+
+    def _begin(self) -> None:
+        """Tells the launcher that the output from here on is new."""
+        if self._repeats:
+            self._repeats = False
+            for number in (1,) if os.path.sameopenfile(1, 2) else (1, 2):
+                os.write(number, f"{NOTE}{BEGINS}\n".encode())
 
     def _widen(self, devices: int) -> None:
         """Asks for a process on each device, unless the user or the command has chosen a number."""

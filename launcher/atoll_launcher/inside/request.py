@@ -7,8 +7,10 @@ import json
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
+
+from atoll_launcher.inside.inheritance import Inherited
 
 METHODS = (
     "Auto",
@@ -27,6 +29,9 @@ NOTE = "atoll notes: "
 ADOPTED, PUBLISHES = "gets atoll's callback", " publishes the model"
 """These notes tell it that the script does not call atoll, and which island uploads."""
 
+BEGINS, WARNS = "the training begins", "warning: "
+"""A note that ends what a process prints for the second time, and the start of a warning's."""
+
 WIDER = "the trainer uses several devices, so its island starts again with --nproc-per-node "
 """Begins the line with which an island's only process asks for one on each of its devices."""
 
@@ -43,11 +48,17 @@ _STARTUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallbackRequest:
-    """Says whether a trainer that has not joined gets atoll's callback, and with what."""
+    """Says whether a trainer that has not joined gets atoll's callback, and with what.
+
+    With `is_brief`, the launcher shows only one island's output. `repeats` says that the program
+    has run once before, up to the beginning of its training.
+    """
 
     is_wanted: bool = True
     method: str | None = None
     options: str | None = None
+    is_brief: bool = False
+    repeats: bool = False
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Returns what to add to a process's environment `env`."""
@@ -60,7 +71,8 @@ class CallbackRequest:
 class Launch:
     """The processes that a command would start. In `words`, `${local_rank}` stands for each one's
     rank on its machine. `processes` is None for a single one without a launcher. `trains` says
-    whether they are known to, and `accelerators` how many the command has chosen for them."""
+    whether they are known to, and `accelerators` how many the command has chosen for them.
+    `repeats` says that they have run until they called a trainer or `atoll.join`."""
 
     words: Sequence[str]
     env: Mapping[str, str]
@@ -71,6 +83,8 @@ class Launch:
     master: str = ""
     trains: bool = False
     accelerators: int | None = None
+    repeats: bool = False
+    inherited: Inherited = field(default_factory=Inherited)
 
 
 def request_in(env: Mapping[str, str]) -> CallbackRequest:

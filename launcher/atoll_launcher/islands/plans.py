@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +11,7 @@ from atoll.control.trust.exposure import is_loopback
 from atoll.system.config import parse_address, parse_addresses
 from atoll.system.machine import usable_cores
 from atoll_launcher.diagnosis import fixed_ports
+from atoll_launcher.inside.inheritance import own_input
 from atoll_launcher.inside.request import CallbackRequest
 from atoll_launcher.islands.multinode.node_links import NodePlan
 from atoll_launcher.islands.resuming.continuing import Move
@@ -42,6 +43,7 @@ def make_plan(
 ) -> JobPlan:
     settings, hosts = request.settings.run.value, request.join is None
     shards = settings.nproc_per_node or 1
+    inherited = own_input() if request.launch is None else request.launch.inherited
     base, first = settings.metrics_port, 1 if hosts else 0
     islands = [
         IslandPlan(
@@ -50,7 +52,7 @@ def make_plan(
             job=contact.name,
             metrics_port=base + first + index * shards if base > 0 else base,
             log_dir=log_dir,
-            threads=threads_of(settings, environment_of(request)),
+            threads=threads_of(settings, environment_of(request), inherited.cores),
             shards=settings.nproc_per_node,
             accelerators=shares.by_island[index] if shares.by_island else None,
             nodes=settings.nnodes,
@@ -88,10 +90,13 @@ def make_plan(
         trainings_before=request.trainings_before,
         env=None if request.launch is None else environment_of(request),
         folder=None if request.launch is None else request.launch.folder,
+        inherited=inherited,
         callback=CallbackRequest(
             is_wanted=not settings.no_callback,
             method=settings.method,
             options=settings.method_options,
+            is_brief=not (settings.plain or request.workers),
+            repeats=request.launch is not None and request.launch.repeats,
         ),
         spot=settings.spot,
         hang_s=settings.hang_s,
@@ -105,12 +110,15 @@ def make_plan(
     )
 
 
-def threads_of(settings: RunSettings, env: Mapping[str, str]) -> int | None:
+def threads_of(
+    settings: RunSettings, env: Mapping[str, str], cores: Sequence[int] = ()
+) -> int | None:
     """Returns the thread count per process, or None to keep the shell's OMP_NUM_THREADS."""
     if settings.threads is None and env.get("OMP_NUM_THREADS"):
         return None
     processes = settings.islands * (settings.nproc_per_node or 1) * settings.launchers
-    return settings.threads or max(1, usable_cores() // processes)
+    usable = min(usable_cores(), len(cores) or usable_cores())
+    return settings.threads or max(1, usable // processes)
 
 
 def _node_plan(settings: RunSettings, access: Access, island: str) -> NodePlan | None:

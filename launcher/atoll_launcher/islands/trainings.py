@@ -15,6 +15,7 @@ from atoll_launcher.islands.reporting.ended import Ended, describe_failure
 from atoll_launcher.islands.resuming import known_checkpoints, runs
 from atoll_launcher.islands.resuming.conclusion import is_revoked
 from atoll_launcher.islands.resuming.finished import FinishedLaunches
+from atoll_launcher.islands.resuming.stored import TO_RESUME
 from atoll_launcher.islands.running.job import Job, TooFewProcesses
 from atoll_launcher.islands.starting.contact import JobContact
 from atoll_launcher.islands.starting.job_plan import JobPlan
@@ -28,7 +29,7 @@ from atoll_launcher.islands.supervision.supervisor import ANOTHER_EXPERIMENT
 from atoll_launcher.machine.accelerator_shares import AcceleratorShares
 from atoll_launcher.trust.access import Access
 from atoll_launcher.watch import ended_jobs
-from atoll_launcher.watch.display import make_display
+from atoll_launcher.watch.display import BriefDisplay, PlainDisplay
 from atoll_launcher.watch.events import EventSink
 
 
@@ -60,7 +61,12 @@ class Trainings:
             where = location and f"its checkpoints go to {location}, unless the script names a URL"
             record = partial(ended_jobs.record, plan.name, plan.address, plan.log_dir)
             record(stored=where)
-            display = make_display(plan.name, plain=settings.plain, quiet=settings.quiet)
+            is_brief = plan.callback.is_brief
+            display = (
+                BriefDisplay(plan.log_dir, quiet=settings.quiet)
+                if is_brief
+                else PlainDisplay(quiet=settings.quiet)
+            )
             with contextlib.closing(display):
                 self._job = job = Job(plan, display, self.sinks)
                 outcome, failure = await job.run(command.refusal if command else None)
@@ -74,6 +80,8 @@ class Trainings:
         is_barred = is_revoked(end.islands) and not left.standing.has_result
         is_barred |= ANOTHER_EXPERIMENT in why  # The error says how to go on.
         advice = [] if is_barred else left.advice(invocation_of(request, self.access), plan.move())
+        if is_brief and end.is_finished and not outcome.code:
+            advice = [line for line in advice if not line.startswith(TO_RESUME)]
         return Ended(
             conclusion=end,
             failure=failure,
@@ -108,7 +116,7 @@ class Trainings:
             assert job is not None
             finished.add(command.trainings, job.training)
             ended.show(end.outcome)
-            command.go_on(job.training)
+            command.go_on(job.training, job.voice.is_written)
             async with running(job.stand_by()):
                 last = await command.until_training()
             if last is not None:

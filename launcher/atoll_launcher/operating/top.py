@@ -69,7 +69,7 @@ class Top:
         self._is_interactive = draws
         self._sinks = sinks
         self._state = TopState(
-            dashboard=Dashboard(job=status.job, started_at_s=time.time(), address=address),
+            dashboard=Dashboard(started_at_s=time.time(), address=address),
             status=status,
         )
         self._status_s = time.monotonic()

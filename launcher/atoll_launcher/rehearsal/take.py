@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import atoll
-from atoll_launcher.machine import bootstrap
+from atoll_launcher.inside import bootstrap
 from atoll_launcher.rehearsal.evidence import ISLANDS, Record, Seen, Trouble, Why
 from atoll_launcher.rehearsal.places import PACE, STACK_SIGNAL, Places
 from atoll_launcher.rehearsal.scratch import MARK, end_processes

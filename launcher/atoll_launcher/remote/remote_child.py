@@ -20,7 +20,7 @@ import subprocess
 import sys
 import threading
 
-from atoll_launcher.machine import bootstrap
+from atoll_launcher.inside import bootstrap
 from atoll_launcher.machine.more_time import PID_VARIABLE
 
 KILL_AFTER_S = 15.0

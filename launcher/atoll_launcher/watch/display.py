@@ -1,29 +1,27 @@
-"""Terminal displays for events and the islands' output. Each writes on a background thread.
-
-A suspended terminal or an unread pipe must not block the supervisor or an embedded coordinator.
-Lines that cannot be written in time are dropped and counted; the islands' logs still have them.
-"""
+"""Displays for events and the islands' output. They write through an `Outlet`, and never block."""
 
 from __future__ import annotations
 
-import os
-import queue
+import contextlib
+import math
 import sys
-import threading
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from pathlib import Path
 
+from atoll.system import rotation
 from atoll.system.pace import Pace
-from atoll_launcher.watch.dashboard import Dashboard, advance, with_line
+from atoll_launcher.inside.request import ADOPTED, WIDER
 from atoll_launcher.watch.events import Event, Kind, Progress
+from atoll_launcher.watch.outlet import Outlet
 from atoll_launcher.watch.plain import add_timestamp, plain_line, printable
 from atoll_launcher.watch.traces import TracebackFolder
 from atoll_launcher.watch.verdict import LocalVerdict
 
-QUEUE_LINES = 10_000
-REFRESH_S = 0.25
-CLOSE_S = 1.0
+SERVES = " serves metrics on "
+OWN_LOG = "launcher.txt"
+_TIME_LEFT_S = 30.0, 600.0
+"""The shortest and the longest gap between two lines about the time that is left."""
 
 
 class Display:
@@ -34,12 +32,14 @@ class Display:
 
     shows_output = False
     """Whether tracebacks stay on the screen, so that they need not be repeated at the end."""
+    screen: Outlet | None = None
+    """Where an island may print as it does alone."""
 
     def event(self, event: Event) -> None:
         """Shows an event."""
 
     def show_verdict(self, verdict: LocalVerdict) -> None:
-        """Updates the verdict, on displays that keep it on the screen."""
+        """Takes the newest verdict, whether or not it has changed."""
 
     def line(self, island: str, text: str) -> None:
         """Shows a line that an island printed."""
@@ -62,12 +62,10 @@ class PlainDisplay(Display):
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
         self._tracebacks = TracebackFolder()
-        self._queue: queue.Queue[str | None] = queue.Queue(maxsize=QUEUE_LINES)
-        self._dropped = 0
+        sys.stdout.flush()
+        self._outlet = Outlet(sys.stdout.buffer)
         self._progress = Progress(Pace.of_lines)
         self._members: Sequence[str] = ()  # of the last view in which they were known
-        self._thread = threading.Thread(target=self._write_loop, name="display", daemon=True)
-        self._thread.start()
 
     def event(self, event: Event) -> None:
         for one in self._progress.pass_on(event):
@@ -79,7 +77,10 @@ class PlainDisplay(Display):
             members = event.names("members") or self._members
             line, self._members = (None if members == self._members else line), members
         if line is not None:
-            self._put(line, event.time_s)
+            self._tell(event, add_timestamp(line, event.time_s))
+
+    def _tell(self, event: Event, line: str) -> None:
+        self._outlet.line(line)
 
     def line(self, island: str, text: str) -> None:
         if not self._quiet:
@@ -97,93 +98,65 @@ class PlainDisplay(Display):
     def close(self) -> None:
         for held in self._progress.flush():
             self._show(held)
-        try:
-            self._queue.put(None, timeout=CLOSE_S)
-        except queue.Full:
-            return
-        self._thread.join(CLOSE_S)
+        self._outlet.close()
 
     def _put_all(self, island: str, lines: Sequence[str]) -> None:
         for line in lines:
-            self._put(f"{island} | {line}")
-
-    def _put(self, line: str, time_s: float | None = None) -> None:
-        line = add_timestamp(line, time.time() if time_s is None else time_s)
-        try:
-            if self._dropped:
-                self._queue.put_nowait(f"({self._dropped} lines not shown, see the logs)")
-                self._dropped = 0
-            self._queue.put_nowait(line)
-        except queue.Full:
-            self._dropped += 1
-
-    def _write_loop(self) -> None:
-        try:
-            while (line := self._queue.get()) is not None:
-                sys.stdout.write(line + "\n")
-                if self._queue.empty():
-                    sys.stdout.flush()
-            sys.stdout.flush()
-        except (OSError, ValueError):
-            # The reader is gone (`atoll run | head`). Discard the output and keep training.
-            while self._queue.get() is not None:
-                pass
+            self._outlet.line(add_timestamp(f"{island} | {line}", time.time()))
 
 
-class LiveDisplay(Display):
-    """Redraws a table continuously. The last frame stays on the terminal."""
+class BriefDisplay(PlainDisplay):
+    """Leaves the screen to one island's output, unless `quiet`. It adds the batch, the islands that
+    come and go, the time that is left, and trouble. `OWN_LOG` in `log_dir` gets all events."""
 
-    def __init__(self, job: str, *, quiet: bool) -> None:
-        self._quiet = quiet
-        self._tracebacks = TracebackFolder()
-        self._state = Dashboard(job=job, started_at_s=time.time())
-        self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._draw_loop, name="display", daemon=True)
-        self._thread.start()
-
-    def event(self, event: Event) -> None:
-        self._state = advance(self._state, event)
+    def __init__(self, log_dir: Path, *, quiet: bool) -> None:
+        super().__init__(quiet=True)
+        self.screen = None if quiet else self._outlet
+        self._log = log_dir / OWN_LOG
+        self._has_rounds = self._has_trouble = self._has_estimated = False
+        self._loss, self._printed = math.nan, 0
+        self._began_s = self._due_s = math.inf
 
     def show_verdict(self, verdict: LocalVerdict) -> None:
-        self._state = replace(self._state, verdict=verdict)
+        if not (verdict.is_well and verdict.is_training):
+            return
+        now_s, (shortest_s, longest_s) = time.monotonic(), _TIME_LEFT_S
+        if self._began_s == math.inf:
+            self._began_s, self._due_s = now_s, now_s + shortest_s
+        if now_s >= self._due_s or (verdict.has_estimate and not self._has_estimated):
+            self._has_estimated |= verdict.has_estimate
+            self._due_s = now_s + min(longest_s, max(shortest_s, now_s - self._began_s))
+            # A script that prints nothing leaves it to atoll to show the loss.
+            is_silent = self._printed == self._outlet.passed_on and math.isfinite(self._loss)
+            text = verdict.head.text + f", loss {self._loss:.3f}" * is_silent
+            self._outlet.line(add_timestamp(text, time.time()))
+            self._printed = self._outlet.passed_on
 
-    def line(self, island: str, text: str) -> None:
-        if not self._quiet:
-            self._add(island, self._tracebacks.feed(island, printable(text)))
+    def _tell(self, event: Event, line: str) -> None:
+        with contextlib.suppress(OSError):
+            rotation.append(self._log, line.encode(errors="replace") + b"\n")
+        if self._is_news(event):
+            self._outlet.line(line)
 
-    def flush(self, island: str) -> None:
-        self._add(island, self._tracebacks.flush(island))
-
-    def failure(self, island: str, lines: Sequence[str]) -> None:
-        if self._quiet:
-            self._add(island, [printable(line) for line in lines])
-
-    def close(self) -> None:
-        self._closing.set()
-        self._thread.join(CLOSE_S)
-
-    def _add(self, island: str, lines: list[str]) -> None:
-        for line in lines:
-            self._state = with_line(self._state, f"{island} | {line}")
-
-    def _draw_loop(self) -> None:
-        from atoll_launcher.watch.live import open_live, render
-
-        try:
-            with open_live() as live:
-                is_last = False
-                while not is_last:
-                    # Check before drawing, so that the last frame shows the final state.
-                    is_last = self._closing.wait(REFRESH_S)
-                    view = render(self._state, time.time(), live.console.width)
-                    live.update(view, refresh=True)
-        except OSError:
-            # The terminal is gone. If that should end the job, a SIGHUP will arrive.
-            self._closing.wait()
-
-
-def make_display(job: str, *, plain: bool, quiet: bool) -> Display:
-    """Returns the live view on a terminal that can draw one, plain lines anywhere else."""
-    if plain or not sys.stdout.isatty() or os.environ.get("TERM", "dumb") == "dumb":
-        return PlainDisplay(quiet=quiet)
-    return LiveDisplay(job, quiet=quiet)
+    def _is_news(self, event: Event) -> bool:
+        match event.kind:
+            case Kind.ROUND:
+                self._has_rounds, loss = True, event.number("loss")
+                self._loss = self._loss if math.isnan(loss) else loss
+                return False
+            case Kind.STARTED | Kind.JOINED | Kind.CHOICE | Kind.CHECKPOINT | Kind.RELAYED:
+                return False  # The members' line follows the first two.
+            case Kind.EXITED:
+                return any(map(event.fields.get, ("code", "signal", "is_leaving")))
+            case Kind.LEFT:
+                return event.text("reason") != "finished"
+            case Kind.STATE_LOST:
+                return self._has_rounds
+            case Kind.VERDICT:
+                had_trouble = self._has_trouble
+                self._has_trouble = event.text("level") not in ("well", "note")
+                return had_trouble or self._has_trouble
+            case Kind.NOTE:
+                return not any(part in event.text("message") for part in (ADOPTED, SERVES, WIDER))
+            case _:
+                return True

@@ -29,6 +29,8 @@ _AFTER_ORDER = 10
 """So many rounds are shown one by one after an operator's order."""
 PART_BYTES = 256 << 20
 """A job of a few islands writes less in a month, so that its readers see one growing file."""
+SILENT_REASONS = frozenset({"silent", "unreachable"})
+"""Departure reasons for which the expelled island's process may still be running."""
 
 Value = str | int | float | bool | list[str] | None
 

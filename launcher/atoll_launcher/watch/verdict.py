@@ -37,7 +37,8 @@ class LocalVerdict:
     """Tells one wait for more islands from the next, which may follow before the next status."""
     is_well: bool = True
     is_training: bool = False
-    hanging: frozenset[str] = frozenset()
+    has_estimate: bool = False
+    """Whether the progress says when the job will end."""
     divergence: str = ""
     """Describes the rise of the loss, if it has ruined the model."""
     left_out: str = ""
@@ -83,7 +84,7 @@ def localize_verdict(
         waits=tuple((one.text, one.since_s) for one in verdict.findings if one.kind == "floor"),
         is_well=is_well,
         is_training=verdict.stage == "training",
-        hanging=hanging_islands(verdict),
+        has_estimate=bool(verdict.until_s),
         divergence=fill_times(next(divergences, ""), now_s),
         left_out=next((one.text for one in verdict.findings if one.kind == "left_out"), ""),
     )

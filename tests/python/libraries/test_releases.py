@@ -51,7 +51,9 @@ def install(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
-@pytest.mark.parametrize(("release", "lines"), [("2.0.7", 0), ("1.3.0", 1), ("2.1.0.dev0", 1)])
+@pytest.mark.parametrize(
+    ("release", "lines"), [("2.0.7", 0), ("1.10.0", 0), ("1.1.9", 1), ("2.1.0.dev0", 1)]
+)
 def test_a_release_outside_the_table_gets_one_line(install, caplog, release, lines):
     refusals = install(release)
     importlib.import_module("coach.trainer")

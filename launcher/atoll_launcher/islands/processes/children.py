@@ -9,20 +9,26 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import json
 import math
 import os
 import signal
 import subprocess
 import sys
+import termios
 import time
+import tty
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from atoll.session.exit_hook import ENDS_UNFINISHED, EXIT_NO_RESTART
 from atoll.system.rotation import Log
+from atoll_launcher.inside import bootstrap
+from atoll_launcher.inside.inheritance import Inherited
 from atoll_launcher.islands.processes.exits import Exit
-from atoll_launcher.machine import bootstrap
+from atoll_launcher.islands.processes.listener import Listener
+from atoll_launcher.watch.plain import printable
 from atoll_launcher.watch.traces import exit_message, parse_failure, starts_traceback
 
 READ_BYTES = 65536
@@ -37,13 +43,23 @@ its error may be the cause."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessPlan:
-    """How to start one process of an island. `title` is the first line of its log."""
+    """How to start one process of an island. `title` is the first line of its log.
+    With two `listeners`, its output and its errors have a pipe each."""
 
     label: str
     env: Mapping[str, str]
     log: Path
     title: str
     folder: str | None = None
+    inherited: Inherited = field(default_factory=Inherited)
+    listeners: Sequence[Listener | None] = (None,)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Stream:
+    descriptor: int
+    listener: Listener | None
+    partial: bytes = b""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -51,9 +67,8 @@ class _Child:
     island: str
     plan: ProcessPlan
     process: subprocess.Popen[bytes]
-    output: int
+    streams: list[_Stream]
     log: Log
-    partial: bytes = b""
     traceback_at_s: float | None = None
     """When its last traceback began. The process may have survived that error."""
     is_killed: bool = False
@@ -106,22 +121,30 @@ class Children:
         title = f"=== {time.strftime('%Y-%m-%d %H:%M:%S')} {plan.title}\n"
         self._write_log(log, plan.log, title.encode())
         command = [w.replace("${local_rank}", plan.env.get("LOCAL_RANK", "0")) for w in command]
-        output, child_end = os.pipe()
+        ours, theirs = zip(*map(_open_pipe, plan.listeners), strict=True)
+        has_inherited = plan.inherited != Inherited()
+        inherited = (
+            {bootstrap.INHERITED: json.dumps(asdict(plan.inherited))} if has_inherited else {}
+        )
         try:
             process = subprocess.Popen(
                 [sys.executable, "-I", "-S", bootstrap.__file__, str(os.getpid()), *command],
                 stdin=subprocess.DEVNULL,
-                stdout=child_end,
-                stderr=child_end,
-                env=dict(plan.env),
+                stdout=theirs[0],
+                stderr=theirs[-1],
+                pass_fds=plan.inherited.copies,
+                env={**plan.env, **inherited},
                 cwd=plan.folder,
                 start_new_session=True,
             )
         finally:
-            os.close(child_end)
-        os.set_blocking(output, False)
-        child = _Child(island=island, plan=plan, process=process, output=output, log=log)
-        self._loop.add_reader(output, self._read, child)
+            for descriptor in theirs:
+                os.close(descriptor)
+        child = _Child(island=island, plan=plan, process=process, streams=[], log=log)
+        for descriptor, listener in zip(ours, plan.listeners, strict=True):
+            os.set_blocking(descriptor, False)
+            child.streams.append(stream := _Stream(descriptor=descriptor, listener=listener))
+            self._loop.add_reader(descriptor, self._read, child, stream)
         return child
 
     def _write_log(self, log: Log, path: Path, data: bytes) -> None:
@@ -175,26 +198,32 @@ class Children:
             # Only _reap waits for the child, so its pid cannot have been reused.
             os.kill(child.process.pid, signum)
 
-    def _read(self, child: _Child) -> bool:
+    def _read(self, child: _Child, stream: _Stream) -> bool:
         """Reads one chunk of output. Returns whether there may be more."""
         try:
-            data = os.read(child.output, READ_BYTES)
+            data = os.read(stream.descriptor, READ_BYTES)
         except BlockingIOError:
             return False
+        except OSError:  # This is a terminal's end.
+            data = b""
         if not data:
-            self._loop.remove_reader(child.output)
+            self._loop.remove_reader(stream.descriptor)
             return False
         self._write_log(child.log, child.plan.log, data)
-        *lines, child.partial = (child.partial + data).split(b"\n")
-        if len(child.partial) > MAX_LINE_BYTES:
-            lines.append(child.partial)
-            child.partial = b""
+        if stream.listener is not None:
+            stream.listener.hear(data)
+        *lines, stream.partial = (stream.partial + data).split(b"\n")
+        if len(stream.partial) > MAX_LINE_BYTES:
+            lines.append(stream.partial)
+            stream.partial = b""
         for line in lines:
-            self._emit(child, line)
+            self._emit(child, stream, line)
         return True
 
-    def _emit(self, child: _Child, line: bytes) -> None:
+    def _emit(self, child: _Child, stream: _Stream, line: bytes) -> None:
         text = line[:MAX_LINE_BYTES].decode("utf-8", errors="replace")
+        if stream.listener is not None and stream.listener.terminal is not None:
+            text = printable(text)  # Python colours its tracebacks there.
         if starts_traceback(text):
             child.traceback_at_s = self._loop.time()
         child.tail.append(text)
@@ -249,15 +278,30 @@ class Children:
         self._loop.call_later(TRACEBACK_GRACE_S, kill_unless_restarted)
 
     def _drain_output(self, child: _Child) -> None:
-        pieces = 0
-        # The bound exceeds a pipe's size, and ends the loop even if another process still writes.
-        while pieces < 64 and self._read(child):
-            pieces += 1
-        if child.partial:
-            self._emit(child, child.partial)
-        self._loop.remove_reader(child.output)
-        os.close(child.output)
+        for stream in child.streams:
+            pieces = 0
+            # The bound exceeds a pipe's size, and ends the loop even if a process still writes.
+            while pieces < 64 and self._read(child, stream):
+                pieces += 1
+            if stream.listener is not None:
+                stream.listener.hear(b"")
+            if stream.partial:
+                self._emit(child, stream, stream.partial)
+            self._loop.remove_reader(stream.descriptor)
+            os.close(stream.descriptor)
         child.log.close()
+
+
+def _open_pipe(listener: Listener | None) -> tuple[int, int]:
+    """Returns both ends. Output for a terminal gets one too, since progress bars depend on that."""
+    if listener is not None and listener.terminal is not None:
+        with contextlib.suppress(OSError, termios.error):
+            size = termios.tcgetwinsize(listener.terminal)
+            ours, theirs = os.openpty()
+            tty.setraw(theirs)
+            termios.tcsetwinsize(theirs, size)
+            return ours, theirs
+    return os.pipe()
 
 
 def _has_ended(child: _Child) -> bool:

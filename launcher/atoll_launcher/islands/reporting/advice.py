@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from atoll_launcher.inside.inheritance import USE_A_FILE
 from atoll_launcher.islands.supervision.supervisor import NEVER_JOINED
 
 _TOO_FEW_ACCELERATORS = (
@@ -12,6 +13,8 @@ _TOO_FEW_ACCELERATORS = (
 _ADVICE = {
     NEVER_JOINED: "call it before the training",
     "ModuleNotFoundError: ": f"install it for {sys.executable}, or correct its name",
+    "EOFError: EOF when reading a line": f"{USE_A_FILE}, and write `< FILE`",
+    "No such device or address: '/dev/": USE_A_FILE,
     "CUDA error: invalid device ordinal": _TOO_FEW_ACCELERATORS,
     "No CUDA GPUs are available": _TOO_FEW_ACCELERATORS,
 }

@@ -7,9 +7,10 @@ import time
 from atoll.control.monitoring.discovery import metrics_endpoint
 from atoll.control.pb import control_pb2 as pb
 from atoll.session.link_ports import MISSING_UNDER_SSH
+from atoll_launcher.islands.reporting.voice import Voice
 from atoll_launcher.islands.starting.job_plan import JobPlan
 from atoll_launcher.islands.supervision import supervisor_events as sv
-from atoll_launcher.watch.display import Display
+from atoll_launcher.watch.display import SERVES, Display
 from atoll_launcher.watch.events import Event, EventSink, Kind, Value
 
 
@@ -55,9 +56,13 @@ class Announcer(Publisher):
 
     def __init__(self, plan: JobPlan, display: Display, events: EventSink | None) -> None:
         super().__init__(display, events)
-        self._plan = plan
+        self._plan, self.voice = plan, Voice(plan, display.screen)
         self._metrics_shown: set[tuple[str, int]] = set()
         self._expects_dials = plan.has_fixed_ports
+
+    def publish(self, event: Event) -> None:
+        super().publish(event)
+        self.voice.event(event)
 
     def show_start(self) -> None:
         self.emit(
@@ -78,7 +83,7 @@ class Announcer(Publisher):
         if port and (island, port) not in self._metrics_shown:
             self._metrics_shown.add((island, port))
             url = metrics_url(peer, secure=self._plan.identity is not None)
-            self.note(f"{island} serves metrics on {url}")
+            self.note(f"{island}{SERVES}{url}")
 
     def warn_of_relays(self, status: pb.StatusReply) -> None:
         """Says once that nobody gets through to the ports that the user has named."""

@@ -23,6 +23,7 @@ from atoll_launcher.islands.resuming.standing import Fate, Standing
 from atoll_launcher.islands.supervision.supervisor_events import Finish
 
 DIVERGED = "the run has DIVERGED."
+TO_RESUME = "to resume: "
 
 _ROUND = re.compile(r"\bround (\d+)")
 _REFUSAL = re.compile(
@@ -111,7 +112,7 @@ class Stored:
                 export = f"atoll.load_layers({self.newest.url!r}, layers) in Python"
             elif self.good_round:
                 export += f" --round {self.good_round}"
-            return [*lines, f"to export: {export}", f"to resume: {invocation.again(variables)}"]
+            return [*lines, f"to export: {export}", TO_RESUME + invocation.again(variables)]
         if is_unknown or standing.fate is Fate.GOES_ON:
             return [*lines, f"to rejoin while the job runs: {invocation.again(variables)}"]
         if standing.is_complete:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from atoll.control.membership.messages import Departure
 from atoll.control.monitoring.verdict import Stage
 from atoll.control.pb import control_pb2 as pb
-from atoll_launcher.inside.wording import for_unedited
+from atoll_launcher.inside.wording import fields_for_unedited, for_unedited
 from atoll_launcher.islands.processes.children import Children
 from atoll_launcher.islands.processes.restarts import Restarts
 from atoll_launcher.islands.processes.saves import Saves
@@ -20,7 +20,7 @@ from atoll_launcher.islands.starting.job_plan import JobPlan
 from atoll_launcher.islands.supervision import supervisor_events as sv
 from atoll_launcher.islands.supervision.supervisor_driver import SupervisorDriver
 from atoll_launcher.islands.supervision.watchdog import Watchdog
-from atoll_launcher.watch.events import Event, Kind
+from atoll_launcher.watch.events import SILENT_REASONS, Event, Kind
 from atoll_launcher.watch.observer import Observer
 
 # How long to wait for a process to exit once its connections have closed. A small script took 4 ms
@@ -35,8 +35,6 @@ REMOVAL_REASONS = {
     "revoked": "its certificate was revoked; it may come back with a new token",
 }
 """Explanations of the departures that an operator forces, by reason."""
-SILENT_REASONS = frozenset({"silent", "unreachable"})
-"""Departure reasons for which the expelled island's process may still be running."""
 
 
 class CoordinatorNews:
@@ -102,8 +100,8 @@ class CoordinatorNews:
             ended = self._history.exits.get(event.island)
             if ended is not None and ended.signal:
                 event = replace(event, fields={**event.fields, "signal": ended.signal})
-        if event.kind is Kind.BATCH and self._history.is_unedited:
-            event = replace(event, fields={"message": for_unedited(event.text("message"))})
+        if self._history.is_unedited:
+            event = replace(event, fields=fields_for_unedited(event.fields))
         self._announcer.publish(event)
         if event.kind in (Kind.JOINED, Kind.LEFT) and is_local:
             self._history.ever_joined.add(event.island)
@@ -117,8 +115,6 @@ class CoordinatorNews:
             self._history.draining.add(event.island)
         if is_local and event.kind is Kind.LEFT:
             self._on_left(event)
-        if event.kind is Kind.VERDICT and self.observer.verdict is not None:
-            self._announcer.display.show_verdict(self.observer.verdict)
         if event.kind is Kind.VIEW:
             self._feed.supervisor.floor = self._plan.floor
         if event.kind is Kind.STOPPING:

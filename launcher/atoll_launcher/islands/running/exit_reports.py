@@ -98,7 +98,7 @@ class ExitReports:
 
     def show(self, ended: Exit) -> None:
         self._announcer.display.flush(ended.label)
-        if ended.error:
+        if ended.error and not self._announcer.voice.is_heard(ended.island, ended.label):
             self._announcer.display.failure(ended.label, traceback_lines(ended.tail))
         # A script that obeys a stop may still be freeing its memory when its time is over.
         is_cut_short = bool(self._stopping.reason) and ended.signal == signal.SIGKILL

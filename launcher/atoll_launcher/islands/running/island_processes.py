@@ -103,6 +103,8 @@ class IslandProcesses:
                     **for_gateway,
                 },
                 folder=self._plan.folder,
+                inherited=self._plan.inherited,
+                listeners=self._announcer.voice.listeners(island.name, island.label(local)),
                 log=self._plan.log(island, local),
                 title=f"{island.label(local)}, start {attempt + 1}: {' '.join(self._plan.command)}",
             )

@@ -19,7 +19,7 @@ from typing import Any, assert_never
 from atoll.control.pb import control_pb2 as pb
 from atoll.storage.checkpoint.status import END, SAVE
 from atoll_launcher import exit_codes
-from atoll_launcher.inside.request import ADOPTED, NOTE, PUBLISHES, WIDER
+from atoll_launcher.inside.request import ADOPTED, BEGINS, NOTE, PUBLISHES, WARNS, WIDER
 from atoll_launcher.islands.processes.exits import Exit
 from atoll_launcher.islands.processes.restarts import Restarts
 from atoll_launcher.islands.processes.saves import Saves
@@ -58,6 +58,7 @@ class Job:
         self._plan = plan
         self._loop = asyncio.get_running_loop()
         self._announcer = announcer = Announcer(plan, display, events)
+        self.voice = announcer.voice
         self._history = history = History()
         has_location = bool(plan.checkpoint_folder) or plan.has_checkpoint_url
         self._saves = saves = Saves(self._loop, has_location=has_location, leave_s=plan.leave_s)
@@ -112,7 +113,7 @@ class Job:
         self.stored = Stored()
         """What the islands have left behind, once `run` has returned."""
         self._outcome: asyncio.Future[sv.Finish] = self._loop.create_future()
-        self._noted: set[str] = set()
+        self._noted = {BEGINS}
         self._background: set[asyncio.Task[None]] = set()
 
     @property
@@ -167,6 +168,7 @@ class Job:
             await self._observer.close()
             await self._processes.close()
             self._saves.close()
+            self.voice.close()
         outcome, self.stored, failure = self.ending.sum_up(outcome)
         self._announcer.emit(
             Kind.FINISHED,
@@ -261,7 +263,7 @@ class Job:
             self._exits.last_words.line(label, text)
         elif note not in self._noted:
             self._noted.add(note)
-            self._announcer.note(note)
+            self._announcer.note(f"{label}: {note}" if note.startswith(WARNS) else note)
             self._history.is_unedited |= ADOPTED in note
             if (island := note.removesuffix(PUBLISHES)) in self._plan.names:
                 self._history.publisher = island

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.control.trust.identity import Identity
+from atoll_launcher.inside.inheritance import Inherited
 from atoll_launcher.inside.request import CallbackRequest
 from atoll_launcher.islands.multinode.node_links import NodePlan
 from atoll_launcher.islands.resuming.continuing import Move
@@ -39,6 +40,7 @@ class JobPlan:
     env: Mapping[str, str] | None = None
     """What a command has prepared for its processes, in place of the launcher's environment."""
     folder: str | None = None
+    inherited: Inherited = field(default_factory=Inherited)
     trainings_before: int = 0
     """How many trainings that command has finished."""
     callback: CallbackRequest = field(default_factory=CallbackRequest)

@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,16 +26,19 @@ from atoll.system import job_seed, process_table
 from atoll.system.config import parse_address
 from atoll_launcher import exit_codes
 from atoll_launcher.exit_codes import LauncherError
+from atoll_launcher.inside import bootstrap
+from atoll_launcher.inside.inheritance import Inherited, fixed
 from atoll_launcher.inside.request import DONE, HANDOVER, MARK, SOCKET, CallbackRequest, Launch
 from atoll_launcher.islands.starting import elsewhere, preflight
 from atoll_launcher.islands.supervision.supervisor_events import Finish
-from atoll_launcher.machine import bootstrap
 from atoll_launcher.machine.accelerators import accelerators
 from atoll_launcher.machine.stop_signals import handle_stop_signals
 from atoll_launcher.settings import RunSettings
 from atoll_launcher.watch.plain import warn
 
 _POLL_S = 0.5
+_MOST_FILES = 253
+"""Linux passes no more descriptors in one message."""
 _KEEP_HOOKS = (
     "Install atoll for its Python, and keep what PYTHONPATH has: PYTHONPATH=src:$PYTHONPATH"
 )
@@ -55,6 +58,7 @@ class OwnCommand:
         """How many it has finished."""
         self._refusal, self._has_succeeded = "", False
         self._waiting: tuple[Launch, socket.socket] | None = None
+        self._finished: tuple[socket.socket, Callable[[], bool]] | None = None
         self._outsiders: set[str] = set()
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-")))
         (self._folder / MARK).write_text(".")
@@ -71,7 +75,7 @@ class OwnCommand:
         start = [sys.executable, "-IS", bootstrap.__file__, str(os.getpid()), bootstrap.PROGRAM]
         self._process = subprocess.Popen(
             [*start, *words],
-            stdin=subprocess.DEVNULL,
+            close_fds=False,
             env=os.environ | own | self._share,
             start_new_session=True,
         )
@@ -90,6 +94,10 @@ class OwnCommand:
         signals: list[int] = []
         handle_stop_signals(signals.append)
         while not (signals or self._refusal):
+            if self._finished is not None and self._finished[1]():
+                (link, _), self._finished = self._finished, None
+                with link, contextlib.suppress(OSError):
+                    link.send(DONE)
             if self._waiting is not None:
                 return None
             if (code := self._process.poll()) is not None:
@@ -105,12 +113,13 @@ class OwnCommand:
             await asyncio.sleep(_POLL_S)
         return self._refusal
 
-    def go_on(self, trainings: int) -> None:
-        """Lets the command go on. It has now finished so many trainings."""
+    def go_on(self, trainings: int, is_written: Callable[[], bool] = lambda: True) -> None:
+        """Has `until_training` let the command go on, once the training's output `is_written`.
+        The command has now finished so many trainings."""
         assert self._waiting is not None
-        (_, link), self._waiting, self.trainings = self._waiting, None, trainings
-        with link, contextlib.suppress(OSError):
-            link.send(DONE)
+        (launch, link), self._waiting, self.trainings = self._waiting, None, trainings
+        self._finished = link, is_written
+        _close(launch)
 
     def close(self) -> None:
         self._is_closing = True
@@ -152,23 +161,40 @@ class OwnCommand:
                 with contextlib.suppress(OSError, ValueError):  # Its process was killed.
                     self._answer(self._stack.enter_context(self._listener.accept()[0]))
             else:
-                self._refusal = next(filter(None, map(self._check, self._processes())), "")
+                reasons = (self._abandoned(), *map(self._check, self._processes()))
+                self._refusal = next(filter(None, reasons), "")
+
+    def _abandoned(self) -> str:
+        """Says so if the process that waits for the training has ended, as under `timeout`."""
+        if (waiting := self._waiting) is not None:
+            with contextlib.suppress(OSError):  # It is still there, or `go_on` was called.
+                if not waiting[1].recv(1, socket.MSG_DONTWAIT) and waiting is self._waiting:
+                    return f"`{_shown(waiting[0].words)}` was killed, so its training ends too"
+        return ""
 
     def _answer(self, link: socket.socket) -> None:
+        copies = socket.recv_fds(link, 1, _MOST_FILES)[1]
         with link.makefile("rb") as file:
             request = json.loads(file.readline())
         if refusal := request.get("refusal"):
             self._refusal = refusal
             return
+        request["inherited"] = Inherited(**request["inherited"]).with_copies(copies)
         launch, is_known = Launch(**request), self._trains_at_once
         self._trains_at_once = False
         if not (launch.trains or is_known):
             # What does not train has the whole machine, unless the command has chosen for it.
             kept = (name for name, value in self._share.items() if launch.env.get(name) == value)
+            _close(launch)
             with link:
                 link.sendall(json.dumps({n: os.environ.get(n) for n in kept}).encode() + b"\n")
         elif waiting := self._waiting:
             self._refusal = _beside(launch, waiting[0])
+        elif other := sorted(launch.inherited.fixed.items() - fixed().items()):
+            self._refusal = (
+                f"`{_shown(launch.words)}` has another {other[0][0]} than atoll run, and its "
+                "islands would lose that; put the program that sets it before atoll run"
+            )
         else:
             self._waiting = self._for_islands(launch), link
 
@@ -226,6 +252,12 @@ def options_of(launch: Launch, settings: RunSettings) -> dict[str, object]:
         options |= {"nnodes": launch.nodes, "node_rank": launch.node}
         options |= {"master_addr": host, "master_port": port}
     return options
+
+
+def _close(launch: Launch) -> None:
+    """A pipe's reader, such as `tee`, ends only when the launcher's copy is closed too."""
+    for copy in launch.inherited.copies:
+        os.close(copy)
 
 
 def _beside(launch: Launch, first: Launch) -> str:

@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from atoll_launcher.inside.bootstrap import PROGRAM
 from atoll_launcher.inside.request import Launch
 from atoll_launcher.islands.resuming.continuing import Invocation
 from atoll_launcher.islands.starting import preflight
 from atoll_launcher.islands.starting.own_command import OwnCommand, options_of
-from atoll_launcher.machine.bootstrap import PROGRAM
 from atoll_launcher.settings import AllSettings, RunSettings
 from atoll_launcher.trust.access import Access
 

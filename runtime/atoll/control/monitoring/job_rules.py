@@ -25,7 +25,7 @@ _DISK_FULL_MARKERS = ("No space left", "quota", "disk is full", "Read-only file 
 
 def state_lost(facts: JobFacts) -> Iterator[Finding]:
     """Reports that all state holders were lost at the same time."""
-    if (lost := facts.state_lost) is None:
+    if (lost := facts.state_lost) is None or not lost.rounds:
         return
     yield Finding(
         kind="state_lost",

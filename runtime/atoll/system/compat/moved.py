@@ -233,7 +233,7 @@ MODULES = {
     "atoll_launcher.islands.accelerators": "atoll_launcher.machine.accelerators",
     "atoll_launcher.islands.advice": "atoll_launcher.islands.reporting.advice",
     "atoll_launcher.islands.announcer": "atoll_launcher.islands.reporting.announcer",
-    "atoll_launcher.islands.bootstrap": "atoll_launcher.machine.bootstrap",
+    "atoll_launcher.islands.bootstrap": "atoll_launcher.inside.bootstrap",
     "atoll_launcher.islands.children": "atoll_launcher.islands.processes.children",
     "atoll_launcher.islands.continuing": "atoll_launcher.islands.resuming.continuing",
     "atoll_launcher.islands.coordinator_news": "atoll_launcher.islands.running.coordinator_news",

@@ -263,9 +263,12 @@ def unknown(module: str, name: str) -> UnknownRelease:
 
 @cache
 def note(library: Library) -> None:
-    """Logs one line if the installed release is not in the table."""
+    """Logs one line if the installed release is older or newer than all in the table."""
     release = release_of(library)
-    if release and ".".join(re.findall(r"\d+", release)[:2]) not in library.releases:
+    own, *known = (
+        [*map(int, re.findall(r"\d+", text)[:2])] for text in (release, *library.releases)
+    )
+    if release and not min(known) <= own <= max(known):
         tested = ", ".join(library.releases)
         logger.warning("atoll is tested with %s %s, not with %s", library.name, tested, release)
 

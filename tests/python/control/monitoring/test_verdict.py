@@ -269,6 +269,14 @@ def event(kind: str, island: str = "", **rest: Any) -> JobEvent:
     return JobEvent(number=1, at_s=0, kind=kind, island=island, **{"message": "", **rest})
 
 
+def test_a_crash_before_the_first_round_loses_nothing():
+    health = Health()
+    health.observe(status("a", "b", round=0), NOW_S)
+    health.record_event(event("state_lost"), NOW_S + 1)
+    health.observe(status("a", "b", round=0), NOW_S + 2)
+    assert "state_lost" not in [finding.kind for finding in health.verdict.findings]
+
+
 def test_lost_rounds_are_still_reported_after_a_restart():
     health = Health()
     health.observe(status("a", "b", round=59), NOW_S)

@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -52,3 +53,18 @@ def test_a_survivor_inside_a_collective_stores_its_resident_state(tmp_path):
         assert job.process.wait(PATIENCE_S)
     assert "a bad sample" in job.log()
     assert launched.stored_in(job.log(), is_last_line=False)[0] == 3, job.log()
+
+
+@pytest.mark.parametrize("when", ["before", "during", "after"])
+def test_a_hung_collective_ends_at_its_groups_time_out(tmp_path, when):
+    """Without a GPU, gloo raises outside the training, and the stand-in aborts within it."""
+    script = [HERE.parents[1] / "strict_cuda.py"] * (when == "during" and not HAS_GPU)
+    words = ["--standalone", "--nproc-per-node=2", "--max-restarts=0", "--hang-s=100000"]
+    env = ENV | {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1", "ATOLL_CHECKPOINT_EVERY": "1000"}
+    with launched.Job(tmp_path, *words, *script, HERE / "hanging_island.py", when, env=env) as job:
+        assert job.process.wait(PATIENCE_S)
+    (ended,) = job.events("exited")
+    is_aborted = ended["signal"] == signal.SIGABRT
+    assert is_aborted if HAS_GPU or script else "Timed out" in ended["error"], job.log()
+    stored = launched.stored_in(job.log(), is_last_line=False)
+    assert (stored and stored[0]) == (None if when == "before" else 3), job.log()

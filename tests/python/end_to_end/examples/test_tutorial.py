@@ -107,6 +107,21 @@ def test_the_recipe(tmp_path):
     )
     assert in_job == by_itself != []
     assert "Where is the Heron going?" in reader.terminals["palm-1"].text
+    by_itself = reader.terminals["palm-1"].text.partition("Model saved to alone")[0]
+    assert_is_short(reader.terminals["reef"].text, by_itself)
+
+
+def assert_is_short(log, by_itself):
+    """A slow machine may get a few remarks more, and repeat them with other figures."""
+    own = re.findall(r"^\d\d:\d\d:\d\d (.*)", log, re.MULTILINE)
+    assert len({re.sub(r"[\d.]+", "", line) for line in own}) <= 10, log
+    needless = r"island-0 \| |reef \| |  loss |Auto:|checkpoint of|serves|callback|to resume"
+    needless += r"|is tested with|distributed\.launch|outer\.step|session\.|keep=|atoll notes"
+    assert not re.findall(needless, log), log
+    for usual in ("{'loss'", "{'train_runtime'", "Loading weights:   0%", "Training completed"):
+        assert log.count(usual) == by_itself.count(usual), log
+    assert re.search(r"\| \d/32 \[(.*\n)+.*\| 32/32 \[", log), "the bar moves"
+    assert re.search(r"\nto export: .*\nround \d+ is stored in .*\n$", log), log
 
 
 @pytest.mark.parametrize(

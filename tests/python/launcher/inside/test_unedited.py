@@ -1,6 +1,7 @@
 """Tests the launcher's hooks with a script that does not call atoll."""
 
 import ast
+import re
 import sys
 import types
 from pathlib import Path
@@ -13,7 +14,7 @@ from atoll.restoring.draws import Draws
 from atoll.system import job_seed
 from atoll.trainers.tools.trackers import guard_trackers
 from atoll_launcher.inside.seeds import seeding_hooks
-from atoll_launcher.inside.wording import CALL, for_unedited
+from atoll_launcher.inside.wording import CALL, fields_for_unedited, for_unedited
 
 
 def messages():
@@ -35,8 +36,12 @@ def test_no_advice_needs_a_call():
     assert len(with_calls) > 30
     for text in with_calls:
         said = for_unedited(text)
-        assert said.split()[:2] == text.split()[:2] or "--method" in said[:30] or ";" in text[:20]
+        first = text.replace("outer.step()", "the optimizer's").split()[:2]
+        first = ["the", "trainer's"] if first[0] == "session.batches" else first
+        assert said.split()[:2] == first or "--method" in said[:30] or ";" in text[:20]
         assert not CALL.search(said.partition("; ")[2]), said
+    for said in map(for_unedited, messages()):
+        assert not re.search(r"outer\.step\(\)|session\.(batches|keep)|keep=", said), said
 
 
 @pytest.mark.parametrize(
@@ -53,10 +58,16 @@ def test_no_advice_needs_a_call():
             "it is cut; set --method-options divide=accumulation",
         ),
         ("other bits; use atoll.DiLoCo", "other bits; use --method DiLoCo"),
+        ("the objects in keep= start fresh", "the objects in the trainer's state start fresh"),
     ],
 )
 def test_advice_names_an_option_or_is_left_out(text, expected):
     assert for_unedited(text) == expected
+
+
+def test_an_events_advice_needs_no_call():
+    fields = {"level": "alarm", "advice": "use session.batches, or seed the loader"}
+    assert fields_for_unedited(fields) == {"level": "alarm", "advice": "seed the loader"}
 
 
 @pytest.mark.parametrize(

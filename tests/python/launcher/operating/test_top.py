@@ -53,7 +53,6 @@ def drawn(state: TopState, height: int = 40) -> str:
 
 def top_state(islands: int, **more: object) -> TopState:
     dashboard = Dashboard(
-        job="lagoon",
         started_at_s=0.0,
         address="coord:7000",
         losses=(3.0, 2.7, 2.341),

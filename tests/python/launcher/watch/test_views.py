@@ -1,20 +1,16 @@
-"""The terminal displays: plain lines, and snapshots of the live view."""
+"""The terminal displays: plain lines, and what `atoll top` remembers."""
 
 from __future__ import annotations
 
-import io
 import json
 import math
-import time
-from dataclasses import replace
 
 import pytest
-from rich.console import Console
 
-from atoll_launcher.watch.dashboard import LINES_KEPT, Dashboard, Row, advance, with_line
+from atoll_launcher.watch.dashboard import LINES_KEPT, Dashboard, advance
 from atoll_launcher.watch.events import Event, Kind, Value, to_json
-from atoll_launcher.watch.live import clock, render, sparkline
-from atoll_launcher.watch.plain import plain_line, printable, scaled, scaled_bytes
+from atoll_launcher.watch.live import clock, sparkline
+from atoll_launcher.watch.plain import plain_line, printable, scaled, scaled_bytes, strip_timestamp
 
 
 def event(kind: Kind, island: str = "", **fields: Value) -> Event:
@@ -67,26 +63,6 @@ STORY = [
     (event(Kind.LEFT, "island-7", reason="finished"), "island-7 left: finished"),
 ]  # fmt: skip
 
-SNAPSHOT = """\
-╭─ atoll  gpt ─────────────────────────────────────────────────────────────────────────────────────╮
-│ round 2   1 island   18.2k tokens/s   01:05                                                      │
-│ loss 2.341 █▁                                                                                    │
-│ join with: atoll run --join 127.0.0.1:7000 SCRIPT                                                │
-│ logs in /logs                                                                                    │
-╰──────────────────────────────────────────────────────────────────────────────────────────────────╯
-island    pid  state      round   loss  tokens/s    sync  sent/round  restarts
-island-0   41  training       2  2.500      9.1k  0.12 s      1.2 MB         0
-island-1       waits 1 s      -      -         -       -           -         0
-AT island-1 joined
-AT 2 islands train together: island-0, island-1
-AT island-1 exited: SIGKILL, log in /logs/island-1.log
-AT island-1 left: crashed (SIGKILL)
-AT island-0 trains alone
-AT island-1 starts again in 1 s (restart 1)
-AT island-7 joined
-AT island-7 left: finished
-"""
-
 
 @pytest.mark.parametrize(
     ("job_event", "line"), STORY, ids=lambda value: getattr(value, "kind", None)
@@ -99,20 +75,11 @@ def test_an_island_that_an_operator_has_stopped_is_not_shown_as_crashed():
     error = "the job was stopped: an operator has stopped it"
     exited = event(Kind.EXITED, "island-0", code=1, signal=0, error=error, log="island-0.log")
     assert plain_line(exited) == "island-0 stopped"
-    (row,) = advance(Dashboard(job="reef", started_at_s=0.0), exited).rows
-    assert row.state == "stopped"
 
 
 def test_every_kind_has_a_line_or_is_for_programs_only():
     silent = [kind for kind in Kind if plain_line(event(kind, "island-0")) is None]
     assert silent == [Kind.VIEW, Kind.REPORT], "a view is told with its members"
-
-
-def drawn(state: Dashboard, width: int) -> str:
-    console = Console(file=io.StringIO(), width=width, color_system=None, legacy_windows=False)
-    console.print(render(state, 1065.0, width))
-    assert isinstance(console.file, io.StringIO)
-    return "".join(line.rstrip() + "\n" for line in console.file.getvalue().splitlines())
 
 
 def test_a_job_with_certificates_is_joined_with_a_token():
@@ -128,39 +95,13 @@ def test_a_job_with_certificates_is_joined_with_a_token():
     )
 
 
-def test_the_live_view_of_a_story():
-    state = Dashboard(job="gpt", started_at_s=1000.0)
+def test_top_keeps_the_losses_and_the_last_lines():
+    state = Dashboard(started_at_s=0.0)
     for job_event, _ in STORY:
         state = advance(state, job_event)
-    assert drawn(state, 100) == SNAPSHOT.replace(
-        "AT", time.strftime("%H:%M:%S", time.localtime(1000))
-    )
-
-
-@pytest.mark.parametrize("width", [20, 40, 79, 300])
-def test_the_live_view_fits_any_terminal(width):
-    row = Row(name="island-0", is_ours=True, pid=4_000_000, sent_per_round=1e12, loss=1e6)
-    state = Dashboard(
-        job="x" * 50, started_at_s=0.0, rows=(row,), losses=tuple(map(float, range(400)))
-    )
-    state = with_line(replace(state, address="[::1]:65535"), "y" * 500)
-    assert max(len(line) for line in drawn(state, width).splitlines()) <= width
-
-
-def test_sent_bytes_are_shown_per_round_and_survive_a_restart():
-    state = Dashboard(job="x", started_at_s=0.0)
-    for round_, sent in [(1, 100), (1, 150), (3, 500)]:
-        state = advance(state, event(Kind.REPORT, "a", round=round_, sent_bytes=sent))
-    assert state.rows[0].sent_per_round == 200.0
-    state = advance(state, event(Kind.STARTED, "a", pid=1, attempt=1))
-    assert math.isnan(state.rows[0].sent_per_round)
-
-
-def test_only_the_last_lines_are_kept():
-    state = Dashboard(job="x", started_at_s=0.0)
-    for number in range(20):
-        state = with_line(state, str(number))
-    assert state.lines == tuple(str(number) for number in range(20 - LINES_KEPT, 20))
+    lines = [line for job_event, line in STORY if line and job_event.kind is not Kind.ROUND]
+    assert [*map(strip_timestamp, state.lines)] == lines[-LINES_KEPT:]
+    assert state.losses == (3.0, 2.341)
 
 
 def test_sparkline():
@@ -208,20 +149,3 @@ def test_lines_about_checkpoints():
     assert plain_line(event(Kind.RESTORED, "island-0", message="restored round 3")) == (
         "island-0: restored round 3"
     )
-
-
-def test_an_elastic_island_is_shown_as_it_is_now():
-    state = Dashboard(job="gpt", started_at_s=1000.0)
-    for kind, message in (
-        (Kind.LAYOUT, "2 stages: layers 0-2 on 2 (2+2 micro-batches)"),
-        (Kind.THROUGHPUT, "12000 tokens/s with 4 workers"),
-        (Kind.LAYOUT, "2 stages: layers 0-1 on 1 (4 micro-batches)"),
-        (Kind.RECOVERY, "88 ms (agree 30, state 3, verify 4, redo 51)"),
-        (Kind.THROUGHPUT, "8000 tokens/s with 3 workers, 12000 before"),
-    ):
-        state = advance(state, event(kind, "island-0", message=message))
-    head = [line.strip("│ ") for line in drawn(replace(state, lines=()), 100).splitlines()]
-    assert "layout 2 stages: layers 0-1 on 1 (4 micro-batches)" in head
-    assert "recovery 88 ms (agree 30, state 3, verify 4, redo 51)" in head
-    assert "throughput 8000 tokens/s with 3 workers, 12000 before" in head
-    assert not any("layers 0-2" in line for line in head)
