@@ -122,6 +122,7 @@ class OneTest:
                 Path(entry.name).symlink_to(entry)
             self._watch()
             _seed()
+            _allow_bf16()
             self._item.config.pluginmanager.register(self)
             before = set(sys.modules)
             runtestprotocol(self._item, nextitem=None)
@@ -193,6 +194,12 @@ def _seed() -> None:
         numpy.random.seed(0)
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(0)
+
+
+def _allow_bf16() -> None:
+    """TRL's tests use bf16, which Transformers refuses without a GPU or `use_cpu`."""
+    if arguments := sys.modules.get("transformers.training_args"):
+        arguments.is_torch_bf16_gpu_available = lambda: True
 
 
 def main() -> None:
