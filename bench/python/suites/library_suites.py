@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass
 from importlib import metadata, util
 from pathlib import Path
 
-from suite_records import Order, Record, is_among, latest
+from suite_records import TIMED_OUT, Order, Record, is_among, latest
 
 from atoll_launcher.inside.request import CallbackRequest
 
@@ -100,8 +100,10 @@ class Suite:
         return tests
 
     def _holds(self, run: Record) -> bool:
-        """Whether a test would be left out again, if it was."""
+        """Whether a test would be left out or cut short again, if it was."""
         options = self._options
+        if run.reason == TIMED_OUT and run.wall_s < options.timeout_s:
+            return False
         holds = {"spawns": options.one_process, "downloads": not options.online}
         return not options.again and holds.get(run.outcome, True)
 

@@ -12,6 +12,7 @@ from typing import Literal
 
 Outcome = Literal["running", "passed", "failed", "skipped", "spawns", "downloads"]
 """A test that `spawns` an interpreter or `downloads` was ended when it tried to."""
+TIMED_OUT = "timed out"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

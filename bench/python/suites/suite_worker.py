@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 import pytest
 from _pytest.runner import runtestprotocol
-from suite_records import Order, Outcome, Record, append
+from suite_records import TIMED_OUT, Order, Outcome, Record, append
 
 from atoll_launcher.inside.request import ADOPTED
 
@@ -94,7 +94,7 @@ class Forking:
         record = Record(**json.loads(answer.read_text())) if answer.exists() else test.record
         if record.outcome == "running":
             code, last = os.waitstatus_to_exitcode(status), output.strip().rpartition("\n")[2]
-            ending = f"exit code {code}: {last}" if has_ended else "timed out"
+            ending = f"exit code {code}: {last}" if has_ended else TIMED_OUT
             record = replace(record, outcome="failed", reason=ending, details=output)
         answer.unlink(missing_ok=True)
         shutil.rmtree(folder, ignore_errors=True)

@@ -151,11 +151,13 @@ def test_a_killed_run_goes_on_where_it_was(command, monkeypatch):
 
 
 @pytest.mark.processes
-def test_a_test_that_hangs_is_ended(command, tmp_path):
+def test_a_test_that_hangs_is_ended_and_runs_again_with_more_time(command, tmp_path):
     (tmp_path / "tests/test_hang.py").write_text("import signal\ndef test_hang(): signal.pause()")
     code, output, _ = command("tests/test_hang.py", "--timeout-s=0.01")
     assert code == 0
     assert "1 fail alone too" in output
+    (tmp_path / "tests/test_hang.py").write_text("def test_hang(): pass")
+    assert "1 pass without training" in command("tests/test_hang.py")[1]
 
 
 @pytest.mark.full
