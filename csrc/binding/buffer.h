@@ -33,9 +33,8 @@ using Buffer = pybind11::handle;
 template <typename T>
 [[nodiscard]] std::span<T> span_of(Buffer buffer, std::uint64_t count) {
   constexpr bool kFloats = std::is_same_v<const T, const float>;
-  constexpr bool kIndices = std::is_same_v<const T, const std::int64_t>;
-  static_assert(kFloats || kIndices || std::is_same_v<const T, const std::byte>);
-  const DType dtype = kFloats ? DType::f32 : kIndices ? DType::i64 : DType::u8;
+  static_assert(kFloats || std::is_same_v<const T, const std::byte>);
+  const DType dtype = kFloats ? DType::f32 : DType::u8;
   const std::span<std::byte> bytes = checked_memory(buffer, count, dtype, !std::is_const_v<T>);
   return {reinterpret_cast<T*>(bytes.data()), count};
 }

@@ -4,23 +4,11 @@
 #include "atoll/codec/codec.h"
 #include "atoll/codec/ternary.h"
 #include "atoll/kernels/planes.h"
-#include "atoll/kernels/sparse.h"
 #include "binding/convert.h"
 
 namespace atoll_core::binding {
 
 namespace {
-
-void py_scatter_add(Buffer acc, std::uint64_t count, Buffer positions, Buffer values,
-                    std::uint64_t entries, float factor) {
-  const auto to = span_of<float>(acc, count);
-  const auto indices = span_of<const std::int64_t>(positions, entries);
-  const auto added = span_of<const float>(values, entries);
-  const bool in_range = without_gil([&] { return scatter_add(to, indices, added, factor); });
-  if (!in_range) {
-    throw invalid("a position is not in [0, " + std::to_string(count) + "); nothing was added");
-  }
-}
 
 std::uint64_t py_encoded_bytes(const std::string& codec, std::uint64_t count) {
   check_length(count, sizeof(float));
@@ -75,8 +63,6 @@ void py_convert_planes(Buffer source, std::uint64_t nbytes, std::uint64_t width,
 }  // namespace
 
 void define_kernels(py::module_& module) {
-  module.def("scatter_add", &py_scatter_add, "acc"_a, "count"_a, "positions"_a, "values"_a,
-             "entries"_a, "factor"_a);
   module.def("split_planes", &py_convert_planes<&split_planes>, "numbers"_a, "nbytes"_a, "width"_a,
              "planes"_a);
   module.def("join_planes", &py_convert_planes<&join_planes>, "planes"_a, "nbytes"_a, "width"_a,

@@ -215,17 +215,6 @@ void py_encode_sparse(Buffer tensor, const PyGrid& shape, std::uint64_t k, std::
   encode_sparse(from, grid, k, to, threads);
 }
 
-std::optional<double> py_decode_sparse(Buffer source, const PyGrid& shape, std::uint64_t k,
-                                       std::uint64_t entries, std::int64_t begin, Buffer positions,
-                                       Buffer values) {
-  const ChunkGrid grid = to_grid(shape, k, entries);
-  const auto from = span_of<const std::byte>(source, sparse_bytes(entries));
-  const auto to = span_of<std::int64_t>(positions, entries);
-  const auto numbers = span_of<float>(values, entries);
-  const GilRelease no_gil;
-  return decode_sparse(from, grid, k, begin, to, numbers);
-}
-
 void py_pack_sparse(Buffer indices, Buffer values, std::uint64_t entries, Buffer target) {
   const auto numbers = span_of<const float>(values, entries);
   const auto bytes = span_of<const std::byte>(indices, entries * sizeof(std::uint16_t));
@@ -285,8 +274,6 @@ void define_outer(py::module_& module) {
   module.def("is_finite", &py_is_finite, "buffer"_a, "count"_a, py::kw_only(), "threads"_a = 1);
   module.def("encode_sparse", &py_encode_sparse, "tensor"_a, "grid"_a, "k"_a, "entries"_a,
              "target"_a, py::kw_only(), "threads"_a = 1);
-  module.def("decode_sparse", &py_decode_sparse, "source"_a, "grid"_a, "k"_a, "entries"_a,
-             "begin"_a, "positions"_a, "values"_a);
   module.def("pack_sparse", &py_pack_sparse, "places"_a, "values"_a, "entries"_a, "target"_a);
   module.def("check_sparse", &py_check_sparse, "source"_a, "grid"_a, "k"_a, "entries"_a);
   module.def("add_sparse", &py_add_sparse, "source"_a, "grid"_a, "k"_a, "entries"_a, "factor"_a,

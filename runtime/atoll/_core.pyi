@@ -550,15 +550,6 @@ def unmeasured_seconds(
 ) -> dict[str, float]:
     """Returns each plan's predicted seconds without a topology, given bounds on the links."""
 
-def scatter_add(
-    acc: _Buffer, count: int, positions: _Buffer, values: _Buffer, entries: int, factor: float
-) -> None:
-    """Applies acc[positions[j]] += factor * values[j] in fp32, in the order of j.
-
-    `acc` has `count` elements. `positions` (int64) and `values` have `entries`. A position outside
-    `acc` raises CoreError.
-    """
-
 def take_delta(
     theta: _Buffer,
     parameters: Sequence[tuple[_Buffer, int, int, str, str]],
@@ -702,27 +693,13 @@ def encode_sparse(
         entries: The total number of values that the chunks keep.
     """
 
-def decode_sparse(
-    source: _Buffer,
-    grid: tuple[int, int, int, int],
-    k: int,
-    entries: int,
-    begin: int,
-    positions: _Buffer,
-    values: _Buffer,
-) -> float | None:
-    """Decodes a sparse tensor into int64 positions, offset by `begin`, and fp32 values.
-
-    Returns the sum of the squared values, or None if the bytes are malformed.
-    """
-
 def pack_sparse(places: _Buffer, values: _Buffer, entries: int, target: _Buffer) -> None:
     """Encodes entries that are already selected: int16 indices in their chunks, fp32 values."""
 
 def check_sparse(
     source: _Buffer, grid: tuple[int, int, int, int], k: int, entries: int
 ) -> float | None:
-    """Validates a sparse tensor and returns the same as `decode_sparse`, without decoding it."""
+    """Returns the sum of a sparse tensor's squared values, or None if the bytes are malformed."""
 
 def add_sparse(
     source: _Buffer,

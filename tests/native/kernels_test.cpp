@@ -10,7 +10,6 @@
 #include <vector>
 
 #include "atoll/kernels/outer.h"
-#include "atoll/kernels/sparse.h"
 
 namespace atoll_core {
 namespace kernels_test {
@@ -113,27 +112,6 @@ TEST(Kernels, DescentRoundsAfterEveryStepInPlaceToo) {
     EXPECT_TRUE(same_bits(out, expected)) << count;
     descend(theta, theta, sum, 1.0F / 3.0F, 0.9F);
     EXPECT_TRUE(same_bits(theta, expected)) << count;
-  }
-}
-
-TEST(Kernels, ScatterAddsInOrderAndRejectsBadPositions) {
-  std::vector<float> acc = random_floats(50, 10);
-  const std::vector<float> before = acc;
-  const std::vector<float> values = random_floats(4, 11);
-  const std::vector<std::int64_t> positions{49, 0, 7, 7};
-  std::vector<float> expected = acc;
-  for (std::size_t j = 0; j < positions.size(); ++j) {
-    volatile float scaled = 0.7F * values[j];
-    volatile float sum = expected[static_cast<std::size_t>(positions[j])];
-    sum = sum + scaled;
-    expected[static_cast<std::size_t>(positions[j])] = sum;
-  }
-  EXPECT_TRUE(scatter_add(acc, positions, values, 0.7F));
-  EXPECT_TRUE(same_bits(acc, expected));
-  for (const std::int64_t outside : {std::int64_t{50}, std::int64_t{-1}, INT64_MIN, INT64_MAX}) {
-    acc = before;
-    EXPECT_FALSE(scatter_add(acc, std::vector<std::int64_t>{0, 1, 2, outside}, values, 0.7F));
-    EXPECT_TRUE(same_bits(acc, before));
   }
 }
 

@@ -259,6 +259,20 @@ std::vector<std::int64_t> sorted_top_k(const Vector& matrix, const ChunkGrid& gr
   return result;
 }
 
+// Returns the positions of a payload's entries in ascending order, also of those that are 0.
+std::vector<std::int64_t> positions_in(std::vector<std::byte> payload, const ChunkGrid& grid,
+                                       std::size_t k) {
+  const Vector ones(kSparseTable, 1.0F);
+  std::ranges::copy(std::as_bytes(std::span(ones)), payload.begin());
+  Vector marks(grid.rows * grid.columns);
+  add_sparse(payload, grid, k, 1, marks);
+  std::vector<std::int64_t> positions;
+  for (std::size_t at = 0; at < marks.size(); ++at) {
+    if (marks[at] > 0) positions.push_back(static_cast<std::int64_t>(at));
+  }
+  return positions;
+}
+
 TEST(Sparse, SelectsTheSameEntriesAsSorting) {
   const ChunkGrid grids[] = {{130, 70, 64, 64},
                              {1, 9'000, 1, 4'096},
@@ -277,16 +291,17 @@ TEST(Sparse, SelectsTheSameEntriesAsSorting) {
         const std::size_t entries = grid.kept(k);
         std::vector<std::byte> payload(sparse_bytes(entries));
         encode_sparse(tensor, grid, k, payload, 2);
-        std::vector<std::int64_t> positions(entries);
-        Vector values(entries);
-        const auto square = decode_sparse(payload, grid, k, 7, positions, values);
+        const auto square = check_sparse(payload, grid, k);
         ASSERT_TRUE(square.has_value());
+        Vector values(tensor.size());
+        add_sparse(payload, grid, k, 1, values);
         double expected = 0;
         for (const float value : values)
           expected += static_cast<double>(value) * static_cast<double>(value);
         EXPECT_NEAR(*square, expected, 1e-9 * expected);
-        for (std::int64_t& position : positions) position -= 7;
-        EXPECT_EQ(positions, sorted_top_k(tensor, grid, k)) << grid.columns << ' ' << k << kind;
+        std::vector<std::int64_t> top = sorted_top_k(tensor, grid, k);
+        std::ranges::sort(top);
+        EXPECT_EQ(positions_in(payload, grid, k), top) << grid.columns << ' ' << k << kind;
       }
     }
   }
@@ -297,16 +312,12 @@ TEST(Sparse, CorruptBytesAreRejectedOrStayInBounds) {
   const std::size_t entries = grid.kept(64);
   std::mt19937_64 random(5);
   std::vector<std::byte> payload(sparse_bytes(entries));
-  std::vector<std::int64_t> positions(entries);
-  Vector values(entries);
   encode_sparse(random_vector(grid.rows * grid.columns, 1), grid, 64, payload, 1);
   for (int i = 0; i < 2'000; ++i) {
     std::vector<std::byte> broken = payload;
     broken[random() % broken.size()] ^= static_cast<std::byte>(1 + random() % 255);
-    if (!decode_sparse(broken, grid, 64, 0, positions, values)) continue;
-    for (const std::int64_t position : positions) {
-      ASSERT_LT(static_cast<std::size_t>(position), grid.rows * grid.columns);
-    }
+    if (!check_sparse(broken, grid, 64)) continue;
+    ASSERT_EQ(positions_in(broken, grid, 64).size(), entries);
   }
 }
 

@@ -77,7 +77,7 @@ Quantizer fit_quantizer(std::span<const float> values) {
   return fitted;
 }
 
-// Calls entry(entry number, tensor index, value) for each entry. Returns as decode_sparse() does.
+// Calls entry(entry number, tensor index, value) for each entry. Returns as check_sparse() does.
 template <class Visit>
 std::optional<double> for_each_entry(std::span<const std::byte> in, const ChunkGrid& grid,
                                      std::size_t k, const Visit& entry) {
@@ -171,17 +171,6 @@ void pack_sparse(std::span<const std::uint16_t> indices, std::span<const float> 
   std::memcpy(out.data(), table.data(), kTableBytes);
 }
 
-std::optional<double> decode_sparse(std::span<const std::byte> in, const ChunkGrid& grid,
-                                    std::size_t k, std::int64_t begin,
-                                    std::span<std::int64_t> positions, std::span<float> values) {
-  check(positions.size() == grid.kept(k) && values.size() == positions.size(),
-        "decode_sparse: entries of another tensor");
-  return for_each_entry(in, grid, k, [&](std::size_t i, std::size_t at, float value) {
-    positions[i] = begin + static_cast<std::int64_t>(at);
-    values[i] = value;
-  });
-}
-
 std::optional<double> check_sparse(std::span<const std::byte> in, const ChunkGrid& grid,
                                    std::size_t k) {
   return for_each_entry(in, grid, k, [](std::size_t, std::size_t, float) {});
@@ -207,20 +196,6 @@ void add_sparse(std::span<const std::byte> in, const ChunkGrid& grid, std::size_
     __builtin_prefetch(oldest.to, 1);
   });
   for (const PendingAdd& pending : ring) *pending.to += pending.value;
-}
-
-bool scatter_add(std::span<float> acc, std::span<const std::int64_t> positions,
-                 std::span<const float> values, float factor) {
-  check(positions.size() == values.size(), "scatter_add: the spans differ in length");
-  for (const std::int64_t position : positions) {
-    if (position < 0 || static_cast<std::uint64_t>(position) >= acc.size()) return false;
-  }
-  for (std::size_t j = 0; j < positions.size(); ++j) {
-    float& target = acc[static_cast<std::size_t>(positions[j])];
-    const float added = factor * values[j];
-    target = target + added;
-  }
-  return true;
 }
 
 }  // namespace atoll_core

@@ -34,26 +34,13 @@ void encode_sparse(std::span<const float> tensor, const ChunkGrid& grid, std::si
 void pack_sparse(std::span<const std::uint16_t> indices, std::span<const float> values,
                  std::span<std::byte> out);
 
-// Decodes each entry's position (`begin` + its index in the tensor) and value, and returns the sum
-// of the squared values. Returns nullopt for malformed input: a non-finite table, or indices that
-// are out of order or out of range.
-[[nodiscard]] std::optional<double> decode_sparse(std::span<const std::byte> in,
-                                                  const ChunkGrid& grid, std::size_t k,
-                                                  std::int64_t begin,
-                                                  std::span<std::int64_t> positions,
-                                                  std::span<float> values);
-
-// Validates the input and returns the same as decode_sparse(), without writing anything.
+// Returns the sum of the squared values, or nullopt for malformed input: a non-finite table, or
+// indices that are out of order or out of range.
 [[nodiscard]] std::optional<double> check_sparse(std::span<const std::byte> in,
                                                  const ChunkGrid& grid, std::size_t k);
 
 // tensor = tensor + factor * entries. Stops at the first entry that check_sparse() would reject.
 void add_sparse(std::span<const std::byte> in, const ChunkGrid& grid, std::size_t k, float factor,
                 std::span<float> tensor);
-
-// acc[positions[j]] = acc[positions[j]] + factor*values[j], for j = 0, 1, ... in turn. Returns
-// false, and adds nothing, when a position is outside acc.
-[[nodiscard]] bool scatter_add(std::span<float> acc, std::span<const std::int64_t> positions,
-                               std::span<const float> values, float factor);
 
 }  // namespace atoll_core

@@ -344,9 +344,7 @@ class InterIslandSparseLoCo(InterIslandMethod):
         return torch.from_numpy(sparse.encode(numbers, self._sparse_layout(len(numbers))))
 
     def decode(self, encoded: Tensor, count: int) -> Tensor:
-        return sparse.decoded_sum(
-            [sparse.decode(encoded.numpy(), self._sparse_layout(count))], count
-        )
+        return sparse.decode(encoded.numpy(), self._sparse_layout(count))
 
     def _sparse_layout(self, count: int) -> sparse.SparseLayout:
         return sparse.SparseLayout([(count,)], k=self.k)

@@ -160,15 +160,6 @@ class SparseLayout:
             self._pools.popitem()[1].shutdown()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Decoded:
-    """A decoded payload, "hat" in the formulas: entries of a flat vector at distinct positions."""
-
-    positions: Tensor  # int64 [entries]
-    values: Tensor  # fp32 [entries]
-    norm: float  # of the values; float64, identical on every machine
-
-
 def accumulated(e: Tensor, delta: Tensor, *, beta: float) -> Tensor:
     """Returns beta * e + Delta, flat [numel].
 
@@ -223,15 +214,12 @@ def add_payload(total: Tensor, payload: Bytes, layout: SparseLayout, factor: flo
     layout.map_sections(add_section)
 
 
-def decode(payload: Bytes, layout: SparseLayout) -> Decoded:
-    """Decodes a payload on the host. Raises MisuseError as `checked_norm` does."""
-    norm = checked_norm(payload, layout)
-    positions = torch.empty(layout.entries, dtype=torch.int64, device="cpu")
-    values = torch.empty(layout.entries, device="cpu", dtype=torch.float32)
-    for part in layout.parts:
-        section, at = _section(payload, layout, part), part.first_entry
-        _core.decode_sparse(*section, part.grid.begin, positions[at:], values[at:])
-    return Decoded(positions=positions, values=values, norm=norm)
+def decode(payload: Bytes, layout: SparseLayout) -> Tensor:
+    """Returns "hat", fp32 [numel] on the host. Raises MisuseError as `checked_norm` does."""
+    checked_norm(payload, layout)
+    hat = torch.zeros(layout.numel, device="cpu", dtype=torch.float32)
+    add_payload(hat, payload, layout, 1.0)
+    return hat
 
 
 def _section(
@@ -248,32 +236,6 @@ def median_norm_factors(norms: Sequence[float]) -> tuple[float, ...]:
     """
     median = statistics.median(norms)
     return tuple(min(1.0, median / norm) if norm > 0 else 1.0 for norm in norms)
-
-
-def decoded_sum(
-    decoded: Sequence[Decoded], numel: int, *, factors: Sequence[float] | None = None
-) -> Tensor:
-    """Returns the sum of all hat_r, fp32 [numel] on the host.
-
-    The core adds them in the given order, so every member gets the same bits.
-    """
-    total = torch.zeros(numel, device="cpu", dtype=torch.float32)
-    for hat, factor in zip(decoded, factors or [1.0] * len(decoded), strict=True):
-        add(total, hat, factor)
-    return total
-
-
-def add(total: Tensor, decoded: Decoded, factor: float) -> Tensor:
-    """Adds factor * hat to `total` in place, and returns it."""
-    _core.scatter_add(
-        total,
-        total.numel(),
-        decoded.positions,
-        decoded.values,
-        decoded.values.numel(),
-        factor,
-    )
-    return total
 
 
 def break_even_members(k: int = 64, *, dense_bits: float = 8.0) -> float:

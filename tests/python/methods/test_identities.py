@@ -6,7 +6,6 @@ import torch
 from paper_formulas import sparseloco_step
 
 from atoll import _core
-from atoll.methods import sparse
 from atoll.methods.gossip import noloco_step
 from atoll.methods.outer import mixed, outer_gradient
 from atoll.training.rounds.schedule import due, fragments, offsets
@@ -109,14 +108,7 @@ def test_noloco_in_one_group_without_memory_is_federated_averaging():
 def test_uncompressed_sparseloco_is_federated_averaging():
     """Every entry is sent unquantized, so the residual stays zero."""
     theta = torch.zeros(NUMEL)
-    everything = torch.arange(NUMEL)
     for round_ in range(3):
-        sent = []
-        for m in range(MEMBERS):
-            delta = outer_gradient(theta, trained(theta, m, round_ * 7, 7))
-            one = sparse.Decoded(positions=everything, values=delta, norm=float(delta.norm()))
-            assert not bool(sparse.add(delta.clone(), one, -1.0).any())
-            sent.append(one)
-        total = sparse.decoded_sum(sent, NUMEL)
+        total = sum(outer_gradient(theta, trained(theta, m, round_ * 7, 7)) for m in range(MEMBERS))
         theta = sparseloco_step(theta, total, alpha=1.0, members=MEMBERS)
     torch.testing.assert_close(theta, fedavg(3, 7))

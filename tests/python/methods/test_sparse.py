@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paper_formulas import sparseloco_step
 
-from atoll import _core
 from atoll.errors import MisuseError
 from atoll.methods import sparse
 
@@ -82,13 +81,12 @@ def test_a_payload_matches_the_reference():
     actual = sparse.encode(e, layout)
     expected, hat = naive_encode(e.numpy(), SHAPES, 64)
     assert len(actual) == len(expected) == layout.payload_bytes
-    decoded = sparse.decode(actual, layout)
-    dense = sparse.decoded_sum([decoded], layout.numel)
+    dense, norm = sparse.decode(actual, layout), sparse.checked_norm(actual, layout)
     # Bin means are sums in another order; places and codes are exact.
     np.testing.assert_allclose(dense.numpy(), hat, rtol=1e-6)
     part = layout.parts[0]
     assert actual[part.begin + 16 : part.end].tobytes() == expected[part.begin + 16 : part.end]
-    assert math.isclose(decoded.norm, float(np.linalg.norm(hat.astype(np.float64))), rel_tol=1e-6)
+    assert math.isclose(norm, float(np.linalg.norm(hat.astype(np.float64))), rel_tol=1e-6)
 
 
 @settings(max_examples=25)
@@ -103,17 +101,24 @@ def test_any_shapes_and_many_ties(shapes, k, seed):
     layout = sparse.SparseLayout(shapes, k=k)
     # With few distinct magnitudes, the tie-breaking decides most positions.
     e = torch.randint(-2, 3, (layout.numel,), generator=torch.Generator().manual_seed(seed)).float()
-    decoded = sparse.decode(sparse.encode(e, layout), layout)
+    payload = sparse.encode(e, layout)
     _, hat = naive_encode(e.numpy(), shapes, k)
-    assert len(decoded.positions) == layout.entries
-    assert len(set(decoded.positions.tolist())) == layout.entries
-    dense = sparse.decoded_sum([decoded], layout.numel).numpy()
+    assert len(positions_in(payload, layout)) == layout.entries
+    dense = sparse.decode(payload, layout).numpy()
     np.testing.assert_allclose(dense, hat, rtol=1e-5, atol=1e-6)
+
+
+def positions_in(payload: np.ndarray, layout: sparse.SparseLayout) -> list[int]:
+    """Returns the positions of the entries in ascending order, also of those that are 0."""
+    marked = payload.copy()
+    for part in layout.parts:
+        marked[part.begin : part.begin + sparse.TABLE_BYTES] = np.ones(4, "<f4").view(np.uint8)
+    return sparse.decode(marked, layout).nonzero().flatten().tolist()
 
 
 def picked(x: torch.Tensor, shape: tuple[int, ...], k: int) -> list[int]:
     layout = sparse.SparseLayout([shape], k=k)
-    return sparse.decode(sparse.encode(x, layout), layout).positions.tolist()
+    return positions_in(sparse.encode(x, layout), layout)
 
 
 def test_of_equal_magnitudes_the_lowest_place_is_taken():
@@ -129,7 +134,9 @@ def test_positions_beyond_an_edge_are_never_selected():
     assert sparse.kept(grid, 64) == (64, 1, 2, 1)
     first, right = [*range(65, 65 + 64), *range(130, 130 + 64)], [64, 129, 194]
     actual = picked(torch.zeros(66 * 65), (66, 65), 192)
-    assert actual == [*range(64), *first, *right, *range(64 * 65, 64 * 65 + 6), 64 * 65 + 64]
+    assert actual == sorted(
+        [*range(64), *first, *right, *range(64 * 65, 64 * 65 + 6), 64 * 65 + 64]
+    )
 
 
 def test_a_matrix_narrower_than_a_tile_is_a_vector():
@@ -156,7 +163,9 @@ def test_two_places_in_three_bytes_and_four_codes_in_one():
 def test_equal_values_have_one_code_and_lose_nothing():
     for x in (torch.full((7,), 0.3), torch.tensor([-5.0])):
         layout = sparse.SparseLayout([tuple(x.shape)], k=600)
-        assert set(sparse.decode(sparse.encode(x, layout), layout).values.tolist()) == {float(x[0])}
+        payload = sparse.encode(x, layout)
+        values = sparse.decode(payload, layout)[positions_in(payload, layout)]
+        assert set(values.tolist()) == {float(x[0])}
 
 
 # ---- the papers' numbers -------------------------------------------------------------------------
@@ -188,31 +197,26 @@ def test_the_unsent_part_stays_in_the_residual():
     now = sparse.accumulated(e, delta, beta=0.95)
     np.testing.assert_allclose(now.numpy(), 0.95 * e.numpy() + delta.numpy(), rtol=1e-5, atol=1e-6)
     payload = sparse.encode(now, layout)
-    left = sparse.add(now.clone(), sparse.decode(payload, layout), -1.0)
-    hat = sparse.decoded_sum([sparse.decode(payload, layout)], layout.numel)
+    left, hat = now.clone(), sparse.decode(payload, layout)
+    sparse.add_payload(left, payload, layout, -1.0)
     np.testing.assert_array_equal(left.numpy(), (now - hat).numpy())
     assert float(left.norm()) < float(now.norm())
 
 
-def members_of(count: int, layout: sparse.SparseLayout) -> list[sparse.Decoded]:
-    return [
-        sparse.decode(sparse.encode((1 + r) * vector(layout.numel, r), layout), layout)
-        for r in range(count)
-    ]
+def members_of(count: int, layout: sparse.SparseLayout) -> list[np.ndarray]:
+    return [sparse.encode((1 + r) * vector(layout.numel, r), layout) for r in range(count)]
 
 
 def test_sum_and_step_are_numpys_fp32_to_the_bit():
     layout = sparse.SparseLayout(SHAPES, k=500)
-    decoded = members_of(5, layout)
+    payloads = members_of(5, layout)
     theta = vector(layout.numel, 99)
-    factors = sparse.median_norm_factors([one.norm for one in decoded])
-    for scaled in (None, factors):
-        total = sparse.decoded_sum(decoded, layout.numel, factors=scaled)
-        expected = np.zeros(layout.numel, np.float32)
-        for one, factor in zip(decoded, scaled or [1.0] * 5, strict=True):
-            dense = np.zeros(layout.numel, np.float32)
-            dense[one.positions.numpy()] = np.float32(factor) * one.values.numpy()
-            expected = expected + dense
+    factors = sparse.median_norm_factors([sparse.checked_norm(one, layout) for one in payloads])
+    for scaled in ([1.0] * 5, factors):
+        total, expected = torch.zeros(layout.numel), np.zeros(layout.numel, np.float32)
+        for payload, factor in zip(payloads, scaled, strict=True):
+            sparse.add_payload(total, payload, layout, factor)
+            expected = expected + np.float32(factor) * sparse.decode(payload, layout).numpy()
         np.testing.assert_array_equal(total.numpy(), expected)
         actual = sparseloco_step(theta, total, alpha=0.9, members=5)
         step = np.float32(0.9) * (expected * np.float32(1 / 5))
@@ -223,10 +227,10 @@ def test_large_norms_are_scaled_down_to_the_median():
     assert sparse.median_norm_factors([1.0, 2.0, 8.0]) == (1.0, 1.0, 0.25)
     assert sparse.median_norm_factors([0.0, 0.0, 3.0]) == (1.0, 1.0, 0.0)
     layout = sparse.SparseLayout(SHAPES)
-    decoded = members_of(3, layout)
-    factors = sparse.median_norm_factors([one.norm for one in decoded])
+    norms = [sparse.checked_norm(payload, layout) for payload in members_of(3, layout)]
+    factors = sparse.median_norm_factors(norms)
     assert factors[:2] == (1.0, 1.0)
-    assert math.isclose(factors[2] * decoded[2].norm, decoded[1].norm)
+    assert math.isclose(factors[2] * norms[2], norms[1])
 
 
 def test_alpha_one_is_local_sgd_on_the_selected_entries():
@@ -236,8 +240,7 @@ def test_alpha_one_is_local_sgd_on_the_selected_entries():
     delta = torch.tensor([1.0, -1.0] * 8)
     decoded = sparse.decode(sparse.encode(delta, layout), layout)
     assert layout.entries == 3  # ceil(600 * 16 / 4096)
-    total = sparse.decoded_sum([decoded, decoded], 16)
-    moved = sparseloco_step(theta, total, alpha=1.0, members=2)
+    moved = sparseloco_step(theta, decoded + decoded, alpha=1.0, members=2)
     assert moved.tolist() == [-1.0, 1.0, -1.0] + [0.0] * 13
 
 
@@ -280,17 +283,10 @@ def test_payloads_that_are_wrong_are_refused():
 def test_any_bytes_are_refused_or_decode_inside(data):
     layout = sparse.SparseLayout([(9, 5), (30,)], k=600)
     raw = data.draw(st.binary(min_size=layout.payload_bytes, max_size=layout.payload_bytes))
+    payload = np.frombuffer(raw, dtype=np.uint8)
     try:
-        decoded = sparse.decode(np.frombuffer(raw, dtype=np.uint8), layout)
+        decoded = sparse.decode(payload, layout)
     except MisuseError:
         return
-    assert bool(((decoded.positions >= 0) & (decoded.positions < layout.numel)).all())
-    assert bool(torch.isfinite(decoded.values).all())
-
-
-def test_the_kernel_adds_nothing_outside():
-    acc = torch.zeros(4)
-    at, values = torch.tensor([1, 4]), torch.ones(2)
-    with pytest.raises(_core.CoreError, match=r"not in \[0, 4\); nothing was added"):
-        _core.scatter_add(acc.data_ptr(), 4, at.data_ptr(), values.data_ptr(), 2, 1.0)
-    assert acc.tolist() == [0, 0, 0, 0]
+    assert len(positions_in(payload, layout)) == layout.entries
+    assert bool(torch.isfinite(decoded).all())

@@ -193,11 +193,11 @@ def test_top_k(k, has_ties):
         SparsePasses(layout, DEVICE),
     )
     assert passes_.encode(total, layout).tobytes() == payload.tobytes()
-    want = sparse.add(e.clone(), sparse.decode(payload, layout), 0.3)
+    want = e + 0.3 * sparse.decode(payload, layout)
     passes_.add_payload(total, payload, layout, 0.3)
     sparse.add_payload(e, payload, layout, 0.3)
-    assert same_bits(total, want)
-    assert same_bits(e, want)
+    assert same_bits(total, e)
+    assert torch.equal(e, want)
 
 
 @pytest.mark.parametrize("rule", vectors.kernels.RULES)

@@ -29,7 +29,6 @@ BAD = [
     (lambda: [0.0] * N, "not list"),
 ]
 CALLS = {
-    "scatter": lambda _, a, b: _core.scatter_add(a, N, torch.arange(N), b, N, 1),
     "delta": lambda _, a, b, c, d: _core.take_delta(
         a, [(b, 0, N, "float32", "float32")], c, N, residual=d
     ),
