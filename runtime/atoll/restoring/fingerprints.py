@@ -110,6 +110,12 @@ class Fingerprints:
                     add(f"{scope} {name}", value, _LEVELS)
         return values
 
+    def summaries(self, values: Mapping[str, Any]) -> dict[str, str]:
+        """Returns a text that changes with each value. Unlike a fingerprint it holds parts of the
+        value, so it must stay in the process."""
+        self._apart = self._find_apart()
+        return _texts({path: [*self._leaves(one, _DEPTH + 1)] for path, one in values.items()})
+
     def _is_apart(self, value: Any) -> bool:
         if id(value) in self._apart or type(value).__module__.startswith("atoll."):
             return True
@@ -129,21 +135,14 @@ class Fingerprints:
         return is_own and not self._is_apart(value)
 
     def _taken(self, values: Mapping[str, Any]) -> dict[str, int]:
-        """Waits once for each accelerator."""
         leaves = {
             path: [len(one) if isinstance(one, _CONTAINERS) else type(one).__name__]
             if self._has_named_parts(one)
             else [*self._leaves(one, _DEPTH)]
             for path, one in values.items()
         }
-        by_device, read = defaultdict(list), dict[int, bytes]()
-        for tensor in (x for one in leaves.values() for x in one if type(x) is torch.Tensor):
-            by_device[tensor.device].append(tensor)
-        for tensors in by_device.values():
-            flat = torch.split(torch.cat(tensors).cpu(), [len(one) for one in tensors])
-            read |= {id(one): x.numpy().tobytes() for one, x in zip(tensors, flat, strict=True)}
-        texts = {path: repr([read.get(id(x), x) for x in one]) for path, one in leaves.items()}
-        return {path: xxhash.xxh32_intdigest(one.encode()) >> 16 for path, one in texts.items()}
+        texts = _texts(leaves).items()
+        return {path: xxhash.xxh32_intdigest(text.encode()) >> 16 for path, text in texts}
 
     def _leaves(self, value: Any, depth: int) -> Iterator[Any]:
         kind = type(value)
@@ -185,6 +184,17 @@ def names_of(paths: Mapping[str, Any]) -> list[str]:
     """Returns the names that `keep` would take for these paths."""
     names = dict.fromkeys(path.partition(" ")[2].partition("[")[0] for path in paths)
     return [one for one in names if not any(one.startswith(f"{other}.") for other in names)]
+
+
+def _texts(leaves: Mapping[str, list[Any]]) -> dict[str, str]:
+    """Waits once for each accelerator."""
+    by_device, read = defaultdict(list), dict[int, bytes]()
+    for tensor in (x for one in leaves.values() for x in one if type(x) is torch.Tensor):
+        by_device[tensor.device].append(tensor)
+    for tensors in by_device.values():
+        flat = torch.split(torch.cat(tensors).cpu(), [len(one) for one in tensors])
+        read |= {id(one): x.numpy().tobytes() for one, x in zip(tensors, flat, strict=True)}
+    return {path: repr([read.get(id(x), x) for x in one]) for path, one in leaves.items()}
 
 
 def _root_of(path: str) -> str:

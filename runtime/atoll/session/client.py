@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import socket
 import time
@@ -31,8 +30,6 @@ Client: TypeAlias = "ControlClient | StandaloneClient"
 PORT_WAIT_S = 2.0
 """A fixed port may still belong to the engine that this one replaces, which closes within this
 time. It is less than the three heartbeats after which a peer counts as silent."""
-
-logger = logging.getLogger(__name__)
 
 
 def identity_of(settings: SessionSettings) -> Identity | None:

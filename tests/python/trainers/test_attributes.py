@@ -64,6 +64,26 @@ def test_nothing_leaves_a_site_with_data_of_its_own():
     assert (new.best, sorted(lost)) == (None, ["best", "last", "model"])
 
 
+def test_a_generator_that_has_drawn_is_put_back():
+    old, new = Callback(), Callback()
+    old.noise, new.noise = (torch.Generator().manual_seed(1) for _ in range(2))
+    part = watched(old)
+    torch.rand(700, generator=old.noise)
+    values = part.read()
+    assert values.pop(LOST) + watched(new).load(values) == []
+    assert torch.equal(new.noise.get_state(), old.noise.get_state())
+
+
+def test_the_models_own_layers_and_parameters_are_no_state_of_a_callback():
+    callback, model = Callback(), torch.nn.Sequential(torch.nn.BatchNorm1d(1))
+    callback.layers, callback.parameters = [*model], [*model.parameters()]
+    part = undeclared(callback, SimpleNamespace(has_sites=False, is_private=False), [model], "")
+    part.read()
+    model(torch.ones(2, 1))
+    model[0].weight.data.add_(1)
+    assert part.read() == {LOST: []}
+
+
 def test_a_change_after_the_state_is_undone():
     part = watched(callback := Callback())
     before = part.read()

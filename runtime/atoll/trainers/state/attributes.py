@@ -15,7 +15,7 @@ import copy
 import functools
 import itertools
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,7 +24,6 @@ import torch
 
 from atoll.model.objects.packed import Packed, Unsendable, shard_like
 from atoll.model.objects.stateful import has_state, memory_of, stateful_of
-from atoll.model.tensors import try_sample
 from atoll.restoring import frames
 from atoll.restoring.fingerprints import Fingerprints, names_of
 from atoll.restoring.switches import Switches
@@ -39,7 +38,7 @@ _NUMBERS = (bool, int, float, type(None), np.number, np.bool_)
 _OBJECT = "atoll.object"
 """Marks the state of a generator, or of an object with `state_dict`."""
 _SAMPLE = 8
-"""A container or an array is compared by its length and so many elements."""
+"""A list counts as sendable if so many of its last items are."""
 
 
 def is_of_script(kind: Any) -> bool:
@@ -109,23 +108,25 @@ class _Attributes:
             (*itertools.filterfalse(is_of_script, type(owner).__mro__),)
         )
         self._known = {id(one): one for one in known}
-        models = (one for one in known if isinstance(one, torch.nn.Module))
+        models = [one for one in known if isinstance(one, torch.nn.Module)]
         self._parameters = {id(one) for model in models for one in model.parameters()}
-        self._first: dict[str, tuple[object, object]] | None = None
+        layers = {id(layer) for model in models for layer in model.modules()}
+        apart = self._known.keys() | self._parameters | layers
+        self._prints = Fingerprints(lambda: apart, set())
+        self._first: dict[str, str] | None = None  # the summaries
+        self._plain: Values = {}  # copies of the first values that can be put back
         self._shapes: dict[str, object] = {}
         self._changed: set[str] = set()
 
     def read(self) -> Values:
-        own = {path: vars(holder)[name] for path, holder, name in self._places(self._owner)}
+        own = dict(self._attributes_of(self._owner))
+        resting = {path: _state_of(one) for path, one in own.items() if path not in self._changed}
+        summaries = self._prints.summaries(resting)
         if self._first is None:
-            self._first = {
-                path: (_summary(value), copy.copy(value) if _is_plain(value) else self)
-                for path, value in own.items()
-            }
+            self._first = summaries
+            self._plain = {path: copy.copy(one) for path, one in own.items() if _is_plain(one)}
             self._shapes = {path: _shapes_of(value) for path, value in own.items()}
-        for path, value in own.items():
-            if path not in self._changed and _summary(value) != self._first.get(path, [None])[0]:
-                self._changed.add(path)
+        self._changed |= {path for path, now in summaries.items() if now != self._first.get(path)}
         changed = {path: value for path, value in own.items() if path in self._changed}
         values = {p: _state_of(one) for p, one in changed.items() if self._holds_no_sample(p, one)}
         values = {path: one for path, one in values.items() if _is_sendable(one)}
@@ -133,7 +134,7 @@ class _Attributes:
 
     def still_lacks(self, paths: list[str]) -> list[str]:
         """An attribute that does not exist yet cannot matter."""
-        own = {path for path, _, _ in self._places(self._owner)}
+        own = dict(self._attributes_of(self._owner))
         return [f"`{path}`" for path in paths if path in own]
 
     def _holds_no_sample(self, path: str, value: Any) -> bool:
@@ -146,11 +147,8 @@ class _Attributes:
     def load(self, values: Values) -> list[str]:
         """Returns the names of the attributes that it has left as they are."""
         self.read()
-        assert self._first is not None
-        lost = []
-        undone = {path: first for path, (_, first) in self._first.items() if path in self._changed}
-        names = {path for path, _, _ in self._places(self._owner)}
-        undone = {path: one for path, one in undone.items() if one is not self and path in names}
+        lost, present = [], self._changed & dict(self._attributes_of(self._owner)).keys()
+        undone = {path: first for path, first in self._plain.items() if path in present}
         for path, value in (undone | values).items():
             *parents, name = path.split(".")
             holder = functools.reduce(
@@ -164,14 +162,14 @@ class _Attributes:
             self._changed.add(path)
         return [f"`{path}`" for path in lost]
 
-    def _places(self, holder: object, prefix: str = "") -> Iterator[tuple[str, object, str]]:
+    def _attributes_of(self, holder: object, prefix: str = "") -> Iterator[tuple[str, Any]]:
         for name, value in [*vars(holder).items()]:
             if (name in self._of_library and not prefix) or self._is_elsewhere(value):
                 continue
             if _is_helper(value) and prefix.count(".") < 2:
-                yield from self._places(value, f"{prefix}{name}.")
+                yield from self._attributes_of(value, f"{prefix}{name}.")
             else:
-                yield prefix + name, holder, name
+                yield prefix + name, value
 
     def _is_elsewhere(self, value: object) -> bool:
         if isinstance(value, torch.nn.Module):
@@ -238,22 +236,3 @@ def _is_sendable(value: Any) -> bool:
     except (Unsendable, RuntimeError):  # A CUDA graph may have overwritten it.
         return False
     return True
-
-
-def _summary(value: Any, depth: int = 4) -> object:
-    """Returns something small that changes with the value."""
-    if isinstance(value, _SCALARS):
-        return repr(value)
-    if isinstance(value, torch.Tensor):
-        sample = try_sample(value, torch.float64)
-        return "tensor" if sample is None else repr(sample.tolist())
-    if isinstance(value, np.ndarray):
-        return repr(value.reshape(-1)[:: max(1, value.size // _SAMPLE)].tolist())
-    value = _state_of(value) if depth == 4 else value
-    if not depth or not isinstance(value, (*_CONTAINERS, tuple, Mapping)):
-        return type(value).__name__
-    items = value.values() if isinstance(value, Mapping) else value
-    step = max(1, len(value) // _SAMPLE)
-    last = [*itertools.islice(items, len(value) - 1, None)] if step > 1 else []
-    some = [*itertools.islice(items, 0, None, step), *last]
-    return len(value), [_summary(one, depth - 1) for one in some]
