@@ -262,7 +262,9 @@ class Children:
         failing = any((child.traceback_at_s or -math.inf) > since_s for child in others)
         # A process that a signal has ended has taken its part of the checkpoint along. One that
         # aborts may have stored it before (`atoll.session.aborts`).
-        may_save = {end.signal for end in self._failed.get(island, ())} <= {0, signal.SIGABRT}
+        signals = {end.signal for end in self._failed.get(island, ())}
+        may_save = signals <= {0, signal.SIGABRT}
+        failing |= signal.SIGABRT in signals  # The others may not have begun their parts yet.
         if not failing and not (may_save and self._is_saving(island)):
             self.kill(island)
             return

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import patience
+from ports import free_port
 
 BIN = Path(sys.executable).parent
 ENV = {name: value for name, value in os.environ.items() if not name.startswith("ATOLL_")}
@@ -54,13 +55,19 @@ ulimit -n 200
 echo 1 | while read -r _; do taskset -c {core} torchrun --standalone train.py a > out 2>&1; done
 grep -e loading -e 'final loss' out > read.log
 """
+DEEPSPEED = "echo localhost slots=1 > hosts" + LAUNCHED.replace(
+    "torchrun --standalone",
+    "deepspeed -H hosts --no_ssh --node_rank 0 --master_addr 127.0.0.1 "
+    "--no_local_rank --master_port {port}",
+)
 
 
 def run(folder, words, recipe, **options):
     folder.mkdir(exist_ok=True)
     core = max(os.sched_getaffinity(0))
     files = {"train.py": SCRIPT, "rows": "header\nrow 1\nrow 2\n"}
-    for name, text in (files | {"job.sh": recipe.format(core=core, script=SCRIPT)}).items():
+    files["job.sh"] = recipe.format(core=core, script=SCRIPT, port=free_port())
+    for name, text in files.items():
         (folder / name).write_text(text)
     options = {"stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT, **options}
     with patience.Popen(
@@ -80,9 +87,12 @@ def seen_by(folder, island):
         pytest.param(RECIPE, [], id="python"),
         pytest.param(RECIPE, ["--plain"], id="plain", marks=pytest.mark.full),
         pytest.param(LAUNCHED, [], id="torchrun", marks=pytest.mark.full),
+        pytest.param(DEEPSPEED, [], id="deepspeed", marks=pytest.mark.full),
     ],
 )
 def test_a_shell_scripts_files_and_processes_are_as_alone(tmp_path, recipe, options):
+    if "deepspeed" in recipe and not (BIN / "deepspeed").exists():
+        pytest.skip("deepspeed is not installed")
     alone, job = tmp_path / "alone", tmp_path / "job"
     assert run(alone, ["bash", "job.sh"], recipe)[0] == 0
     code, output = run(job, [*ATOLL, *options, "bash", "job.sh"], recipe)
