@@ -2,11 +2,14 @@
 
 import ast
 import re
+import sys
 import threading
 import traceback
 from pathlib import Path
 
 import churn
+import pytest
+import torch
 
 import atoll
 
@@ -14,6 +17,7 @@ PACKAGE = Path(atoll.__file__).parent
 PAGE = (Path(__file__).parents[2] / "docs/internals/architecture.md").read_text()
 ROW = re.compile(r"^\| `([\w/.]+)` \| `([\w.]+)` \|", re.MULTILINE)
 WAY = ROW.findall(PAGE.partition("## A round of Auto")[2].partition("###")[0])
+STEP = ROW.findall(PAGE.partition("## A step of a Trainer")[2].partition("\n## ")[0])
 OBJECTS = re.findall(r"^\| \w+ \| `([A-Z]\w+)` \| ", PAGE, re.MULTILINE)
 PHASES = {f"Rounds.{name}" for name in ("stage", "launch", "combine", "absorb")}
 
@@ -64,3 +68,31 @@ def test_a_round_of_auto_calls_the_functions_of_the_page_through_no_other_file()
     assert passed == {file for file, _ in WAY}
     assert len(passed) == len(WAY) <= 15
     assert len(called.intersection(OBJECTS)) == 6
+
+
+@pytest.mark.integration
+def test_a_step_of_a_trainer_calls_the_functions_of_the_page_in_their_order(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    from atoll.trainers.huggingface import AtollCallback
+
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    def note(frame, event, _):
+        code = frame.f_code
+        if event == "call" and trainer.state.global_step in (2, 3):
+            calls.append((code.co_filename.removeprefix(f"{PACKAGE}/"), code.co_qualname))
+
+    arguments = transformers.TrainingArguments(tmp_path, max_steps=6, use_cpu=True, report_to=[])
+    rows, callback = [{"x": torch.ones(1)}] * 64, AtollCallback(settings={"metrics_port": -1})
+    trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=rows, callbacks=[callback])
+    calls = []
+    sys.setprofile(note)
+    try:
+        trainer.train()
+    finally:
+        sys.setprofile(None)
+    later = iter(calls)
+    assert [row for row in STEP if row not in later] == []
+    assert len(STEP) > 10

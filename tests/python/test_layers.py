@@ -54,6 +54,7 @@ PURE = [
     "methods/planning",
     "system/pace.py",
     "data/ledger.py",
+    "data/records.py",
     "data/shards/audit.py",
     "data/shards/ledger.py",
     "data/shards/memo.py",
@@ -79,6 +80,8 @@ PURE = [
     "control/trust/names.py",
     "control/trust/revocation.py",
     "control/trust/tokens.py",
+    "trainers/loop/count.py",
+    "trainers/loop/records.py",
 ]
 IMPURE_MODULES = {"torch", "grpc", "asyncio", "socket", "threading", "time"}
 
@@ -295,6 +298,21 @@ def schedules_stay_out_of_the_shared_state(root: Path) -> Iterator[str]:
                 yield f"{path.relative_to(root)}:{node.lineno}: add what it needs to `Controls`"
 
 
+def adapters_know_only_the_job_loop(root: Path) -> Iterator[str]:
+    base = root / "runtime"
+    for path in python_files(base / "atoll/trainers"):
+        if path.parent.name in ("loop", "state") and path.parent.parent.name == "trainers":
+            continue
+        found = [line for line, name in imports(path, base) if name.startswith("atoll.training")]
+        for node in ast.walk(parse(path)):
+            if isinstance(node, ast.Attribute) and node.attr in ("method", "engine"):
+                found += [node.lineno] * bool(
+                    re.search("(loop|job|rounds)$", ast.unparse(node.value))
+                )
+        for line in found:
+            yield f"{path.relative_to(root)}:{line}: add what it needs to `JobLoop` or its records"
+
+
 def only_sessions_use_a_sessions_private_members(root: Path) -> Iterator[str]:
     base = root / "runtime" / "atoll"
     for path in python_files(base, "ession"):
@@ -420,6 +438,7 @@ RULES: list[Rule] = [
     frames_is_the_only_door_to_the_interpreter,
     imports_form_no_circle,
     schedules_stay_out_of_the_shared_state,
+    adapters_know_only_the_job_loop,
     only_sessions_use_a_sessions_private_members,
     pure_parts_import_nothing_impure,
     runtime_never_prints,
@@ -488,6 +507,8 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (imports_form_no_circle, f"{TRAINING}/rounds/b.py", "if TYPING:\n    from .a import A"),
     (imports_form_no_circle, "runtime/atoll/errors.py", "from .control.membership import other"),
     (imports_form_no_circle, "launcher/atoll_launcher/b.py", "from . import main"),
+    (adapters_know_only_the_job_loop, "runtime/atoll/trainers/a.py", "self._loop.method.round"),
+    (adapters_know_only_the_job_loop, "runtime/atoll/trainers/a.py", "import atoll.training.job"),
     (schedules_stay_out_of_the_shared_state, f"{TRAINING}/rounds/timing/a.py", "r.shared.state"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "self._session._ops()"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "s = Session()\ns._x"),

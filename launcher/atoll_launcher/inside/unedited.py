@@ -16,7 +16,7 @@ from atoll_launcher.inside.wording import for_unedited
 
 if TYPE_CHECKING:
     from atoll.session.session import Session
-    from atoll.trainers.rounds import TrainerRounds
+    from atoll.trainers.loop.job_loop import JobLoop
 
 
 class Unedited:
@@ -25,11 +25,11 @@ class Unedited:
 
     def __init__(self, has_joined: Callable[[], bool], note: Callable[[str], None]) -> None:
         self._has_joined, self._note = has_joined, note
-        self._rounds: TrainerRounds | None = None
+        self._rounds: JobLoop | None = None
         self._publishes: bool | None = None
         self._pushes = False
 
-    def adopt(self, rounds: TrainerRounds, *, pushes: bool) -> None:
+    def adopt(self, rounds: JobLoop, *, pushes: bool) -> None:
         """Call it before the training. `pushes` says that its model is meant to be uploaded."""
         if self._rounds is None:
             logging.setLogRecordFactory(_rewording(logging.getLogRecordFactory()))

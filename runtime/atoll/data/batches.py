@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from functools import partial
 from itertools import accumulate, pairwise
 from itertools import count as counting
 from typing import TYPE_CHECKING, Any, Protocol
@@ -26,6 +27,7 @@ from atoll.data.loading import Loader
 from atoll.data.order import order_of
 from atoll.data.plan import Plan, groups_in, micro_batches, part
 from atoll.data.ranks import WHOLE, DataRank
+from atoll.data.records import Drawn, StepShape
 from atoll.data.sampling import Pass, next_positions, sample_lists
 from atoll.data.tokens import TokenCounter, tokens_of
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from atoll.control.progress.work import Work
     from atoll.data.division import Sizes
     from atoll.data.order import Integers
+    from atoll.data.shuffle import Shuffle
 
 logger = logging.getLogger(__name__)
 
@@ -100,16 +103,6 @@ class Limits:
         return done or (self.epochs is not None and epochs >= self.epochs)
 
 
-@dataclass(frozen=True, slots=True)
-class StepShape:
-    """An island's step: its `samples`, and the `batches` that each process gets, of which one has
-    the number `index`."""
-
-    samples: int = 0
-    batches: int = 1
-    index: int = 0
-
-
 class Cursor:
     """This process's position in its share. It lets a new iterator resume an abandoned one."""
 
@@ -124,8 +117,6 @@ class Cursor:
         """Whether that iterator has run to its end, and no other has yielded a batch since."""
         self.drawn = 0
         """The number of batches yielded from the current share."""
-        self.step = StepShape()
-        """That of the last batch."""
         self._turn, self._steps_before = -1, 0
         self.passes = 0
         """The passes that the script's loops have asked for so far."""
@@ -149,10 +140,14 @@ class Cursor:
             self._turn, self.drawn, self._steps_before = turn, 0, steps_taken
             self.tokens.begin()
 
+    def steps_since(self, steps_taken: int) -> int:
+        """Returns those of the current share."""
+        return steps_taken - self._steps_before
+
     def warn_missed_steps(self, steps_taken: int, due: int) -> None:
         """Warns once that a share ran out of batches before its steps were taken. A round also
         stays open if the script has caught the error of its exchange."""
-        if steps_taken - self._steps_before < due and not self._warned:
+        if self.steps_since(steps_taken) < due and not self._warned:
             self._warned = True
             logger.warning(
                 "outer.step() was called less often than session.batches gave data for, so that a "
@@ -180,7 +175,7 @@ class DataSource(ABC):
     @abstractmethod
     def open(self) -> None: ...
     @abstractmethod
-    def batches(self, share: AgreedShare) -> Iterator[Any]: ...
+    def batches(self, share: AgreedShare) -> Iterator[Drawn]: ...
     @abstractmethod
     def finish(self) -> None: ...
 
@@ -215,6 +210,8 @@ class Source(DataSource):
     """Whether a resumed job may replace a source by another."""
     counts_passes: bool = True
     """Whether the loop ends after a number of passes."""
+    shuffle: Shuffle | None = None
+    """Gives the order if the plan says so."""
 
     def begin(self) -> None:
         """Raises MisuseError if the data set is too small."""
@@ -224,7 +221,7 @@ class Source(DataSource):
     def open(self) -> None:
         open_ledger(self)
 
-    def batches(self, share: AgreedShare) -> Iterator[Any]:
+    def batches(self, share: AgreedShare) -> Iterator[Drawn]:
         return round_batches(self, share, self.method.ledger.plan or self.plan)
 
     def finish(self) -> None:
@@ -261,7 +258,9 @@ class Batches(Iterator[Any]):
             raise
 
 
-def iterate(source: DataSource, limits: Limits, checking: Checking = nullcontext) -> Iterator[Any]:
+def iterate(
+    source: DataSource, limits: Limits, checking: Checking = nullcontext
+) -> Iterator[Drawn]:
     """Yields batches until a limit is reached or the island must leave, then closes the source.
 
     Raises:
@@ -456,7 +455,9 @@ def _too_small_message(plan: Plan) -> str:
     )
 
 
-def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 0) -> Iterator[Any]:
+def round_batches(
+    source: Source, share: AgreedShare, plan: Plan, stride: int = 0
+) -> Iterator[Drawn]:
     """Yields the remaining batches of one share, then ends the round if the method has not.
     With a `stride`, workers load ahead the shares that lie so many positions apart."""
     method, cursor, rank = source.method, source.cursor, source.part
@@ -466,14 +467,16 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
     group = 0 if plan.grown or not plan.group else source.plan.group
     if method.ledger.division is not None:
         steps = list(pairwise(accumulate(method.sizes, initial=0)))
+        if plan.follows_loader and len(method.ledger.shares) == rank.count == 1:
+            group = source.plan.batch_size // source.plan.parts  # Only the last batch is short.
     else:
         steps = even if even and not group else list(plan.cut(samples))
     own_plan = source.plan.scaled(source.island_size)  # The job's may split a step differently.
     counts = [own_plan.batches_in(end - begin) for begin, end in steps]
     shapes, batches, own = [], [], []
-    for step, count in zip(steps, counts, strict=True):
+    for number, (step, count) in enumerate(zip(steps, counts, strict=True)):
         for index, (whole, mine) in enumerate(_batches_of(step, count, rank, group)):
-            shapes.append(StepShape(step[1] - step[0], count, index))
+            shapes.append(StepShape(step[1] - step[0], count, index, number, len(steps)))
             batches.append(whole)
             own.append(mine)
     is_in_pass = cursor.is_new and not ledgers.at_start(method.ledger)
@@ -484,6 +487,8 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
     remaining, own = batches[cursor.drawn :], own[cursor.drawn :]
     source.loader.begin_pass(share.epoch)
     order = order_of(source.loader.dataset, plan.samples)
+    if plan.shuffle and source.shuffle is not None:
+        order = partial(source.shuffle.order, plan.shuffle)
     if plan.is_reblended:
         from atoll.data.blend import order_for
 
@@ -501,8 +506,8 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
     with source.loader.resuming(is_in_round=bool(method.resumed.steps), is_in_pass=is_in_pass):
         loaded = source.loader.batches(lists, following, later) if remaining else ()
     for (begin, end), (first, last), batch in zip(remaining, own, loaded, strict=True):
-        cursor.step = shapes[cursor.drawn]
-        is_new = (begin, end) not in batches[cursor.drawn - cursor.step.index : cursor.drawn]
+        shape = shapes[cursor.drawn]
+        is_new = (begin, end) not in batches[cursor.drawn - shape.index : cursor.drawn]
         cursor.drawn += 1
         tokens = cursor.tokens.drew(
             tokens_of(batch, last - first) * is_new,
@@ -511,12 +516,14 @@ def round_batches(source: Source, share: AgreedShare, plan: Plan, stride: int = 
             last=cursor.drawn == len(batches),
         )
         method.drew((end - begin) * is_new, tokens, batch)
-        yield batch
+        yield Drawn(batch, shape)
         if method.turn != turn:
-            return
+            break
     if method.turn == turn:
         cursor.warn_missed_steps(method.steps_taken, len(steps))
         end_round(method, is_whole=bool(steps))
+    if cursor.steps_since(method.steps_taken) < len(steps) and ledgers.keeps_order(method.ledger):
+        method.wait_for_ops()
 
 
 def end_round(method: RoundMethod, *, is_whole: bool) -> None:

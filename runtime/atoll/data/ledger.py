@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from itertools import zip_longest
 from typing import Any
 
 from atoll.control.membership.peer_ids import relative_size
@@ -223,11 +224,33 @@ def with_roster(ledger: Ledger, roster: rosters.Roster) -> Ledger:
         largest = replace(max(plans, key=lambda one: one.batch_size), samples=roster.samples)
         ledger = with_batch(ledger, largest, has_trained=bool(used(ledger)))
     if first.streams or roster.samples == known:
-        return replace(ledger, roster=roster)
-    plan = replace(ledger.plan or first.plan, samples=roster.samples)
-    return replace(
-        ledger, roster=roster, plan=plan, pool=union(ledger.pool, [(known, plan.samples)])
-    )
+        return replace(ledger, roster=roster, pool=() if first.streams else ledger.pool)
+    plan, pool = replace(ledger.plan or first.plan, samples=roster.samples), ledger.pool
+    if pool and not known:  # A run without atoll has left these of the first site's samples.
+        pool, known = of_site(pool, roster, 0), first.plan.samples
+    added = [(known, plan.samples)] * (known < plan.samples)
+    return replace(ledger, roster=roster, plan=plan, pool=union(pool, added))
+
+
+def is_skipped(ledger: Ledger) -> bool:
+    """Returns whether a trainer has left this pass, so that its other samples stay unused."""
+    return ledger.roster is not None and ledger.epoch < (ledger.roster.first_epoch or 0)
+
+
+def is_assigned(ledger: Ledger, *, ahead: bool) -> bool:
+    """Returns whether an open round has the last samples of a data set's pass."""
+    later = count(ledger.pool) + sum(count(one.spans) for one in (() if ahead else ledger.ahead))
+    if (plan := ledger.plan) is None:
+        return False
+    division = ledger.division
+    return later <= division.dropped(plan.samples) if division else not plan.steps_in(later)
+
+
+def parts_of(ledger: Ledger, peer: bytes, *, ahead: bool) -> list[list[int]]:
+    """Returns `RoundBegins.parts` for a member in an open round."""
+    sizes = {one.peer: one.sizes for one in (ledger.ahead if ahead else ledger.shares)}
+    steps = [*zip_longest(*sizes.values(), fillvalue=0)][: len(sizes.get(peer, ()))]
+    return [[sum(step[: [*sizes].index(peer)]), sum(step)] for step in steps]
 
 
 def _unused(ledger: Ledger) -> Spans:
@@ -285,6 +308,7 @@ def _take_shares(
     pool = union(ledger.pool, *orphaned)
     roster = ledger.roster
     able = [peer for peer in members if roster is None or roster.reader(peer)]
+    able = [] if is_skipped(ledger) else able
     if division is not None:
         own = {peer: speeds.get(peer, 100) for peer in able if peer not in late}
         ends_after = steps_left - pace(ledger)[0] if steps_left > 0 else None
@@ -421,12 +445,16 @@ def settled(
         late=kept,
         division=division,
     )
+    if division and ledger.roster and ledger.roster.first_epoch is not None and at_start(after):
+        after = replace(after, division=replace(division, owed=0))  # The batch may be another now.
     outstanding = any(share.spans for share in (*after.shares, *kept))
     plan = ledger.plan
     if plan is None or outstanding:
         return after, used
     roster, left = ledger.roster, shifted(after.pool, -plan.samples)
-    if roster is not None and (division is not None or not roster.is_uniform):
+    if is_skipped(ledger):
+        left = ()
+    elif roster is not None and (division is not None or not roster.is_uniform):
         left = ()
         if any(site.counts and left_at(after, at) for at, site in enumerate(roster.sites)):
             return after, used
@@ -436,6 +464,13 @@ def settled(
         left, division = (), replace(division, owed=0, overruns=False)
     pool = union(left, ((0, plan.samples),))
     return replace(after, epoch=ledger.epoch + 1, pool=pool, division=division), used
+
+
+def keeps_order(ledger: Ledger) -> bool:
+    """Returns whether what a round leaves over comes before the share that was assigned ahead, as
+    in a trainer's own loader. The only member must then not begin that share."""
+    is_alone = len(ledger.shares) == len(ledger.ahead) == 1
+    return is_alone and ledger.plan is not None and ledger.plan.follows_loader
 
 
 def _after_round(
@@ -549,7 +584,7 @@ def to_json(ledger: Ledger) -> dict[str, Any]:
         **({"steps": list(ledger.steps)} if any(ledger.steps) else {}),
         **({"content": ledger.content} if ledger.content else {}),
         **({"roster": rosters.to_json(ledger.roster)} if ledger.roster else {}),
-        **({"division": asdict(division)} if division else {}),
+        **({"division": asdict(division) | {"plan": division.plan.to_json()}} if division else {}),
     }
 
 

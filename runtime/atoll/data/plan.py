@@ -48,6 +48,10 @@ class Plan:
     has a multiple of this many samples for each process."""
     is_free: bool = False
     """Whether that part may have any number of batches. Otherwise it has `accumulate`."""
+    follows_loader: bool = False
+    """Whether a lone island has a trainer's own batches and random numbers; not so up to 0.7."""
+    shuffle: int = 0
+    """If not 0, the order is that of a trainer's sampler of this kind (`shuffle`)."""
     is_stored: bool = False
     """Whether it comes from a checkpoint, so that the script may still change its batches."""
     blend: str = field(default="", compare=False, repr=False)
@@ -76,7 +80,8 @@ class Plan:
 
     def to_json(self) -> dict[str, Any]:
         """Encodes the plan. One that divides no batch has the fields that release 0.6 knows."""
-        unused = () if self.grain else ("grain", "is_free")
+        unused: tuple[str, ...] = ("grain", "is_free") * (not self.grain)
+        unused += ("follows_loader", "shuffle") * (not self.follows_loader)
         return {name: value for name, value in asdict(self).items() if name not in unused}
 
     def scaled(self, size: Fraction) -> Plan:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, fields, replace
 from itertools import islice
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from atoll.control.activity import WORK_LIMIT_S
 from atoll.control.membership.steering import Order
@@ -26,6 +26,7 @@ from atoll.data.agreement import AgreedShare
 from atoll.data.batches import DataSource, Limits, Source, round_batches
 from atoll.data.extent import extent_of
 from atoll.data.journal import SAMPLED, Entry
+from atoll.data.records import Drawn, StepShape
 from atoll.elastic import tree
 from atoll.errors import LoopError, MisuseError
 from atoll.replicas import step_ledger
@@ -295,12 +296,13 @@ class StepSource(Source):
 
     method: Steps
 
-    def batches(self, share: AgreedShare) -> Iterator[Any]:
+    def batches(self, share: AgreedShare) -> Iterator[Drawn]:
         steps = self.method
         turn, own, plan = steps.turn, steps.own_parts, steps.ledger.plan or self.plan
         loaded = round_batches(self, replace(share, steps=len(own)), plan, steps.parts * plan.size)
         if steps.micro_batches:
-            yield dict(zip(own, loaded, strict=False))
+            batches = {part: drawn.batch for part, drawn in zip(own, loaded, strict=False)}
+            yield Drawn(batches, StepShape())
         else:
             yield from islice(loaded, self.plan.accumulate)
         if steps.turn == turn:

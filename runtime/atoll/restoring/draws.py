@@ -34,11 +34,22 @@ class Draws:
         self._base: Saved | None = None
         self._own: Saved | None = None
         self._is_inside = self._has_entered = False
+        self._is_alone: Callable[[], bool] = bool
         self._seed = 0  # torch's when this object last looked, to notice that the script seeds
 
     def keep_together(self) -> None:
         """Leaves all islands with one stream, as in the run that is being repeated."""
         self.are_apart = False
+
+    def wait_for_others(self, is_alone: Callable[[], bool]) -> None:
+        """Leaves the generators as the script has them, until the island first has company."""
+        self.are_apart, self._is_alone = self._base is not None, is_alone
+
+    @property
+    def switches(self) -> bool:
+        """Whether `enter` and `leave` do anything."""
+        is_untouched = self._is_alone() and self._own is None and not self._is_own()
+        return self.are_apart and not is_untouched
 
     def begin(self, name: str, round_: Callable[[], int]) -> None:
         """Starts from the generators' present states. `name` is unique among the islands."""
@@ -67,7 +78,8 @@ class Draws:
 
     def enter(self) -> None:
         """Switches to the island's stream. It is cheap enough for every step."""
-        if not self.are_apart:
+        if not self.switches:
+            self._is_inside |= self.are_apart
             return
         if not self._is_own():
             if not self._has_entered and _torch_seed() != self._seed:
@@ -81,7 +93,7 @@ class Draws:
 
     def leave(self, place: str) -> None:
         """Switches to the numbers that all islands draw at this place in the script."""
-        if self.are_apart:
+        if self.switches:
             self._own = _saved() if self._is_inside else self._own
             self._agree(place)
 
@@ -95,7 +107,15 @@ class Draws:
         """Leaves for good. A seed that the script has set since its last loop stays."""
         if self._base is not None and (self._is_inside or _torch_seed() == self._seed):
             self._agree("end")
-        self.are_apart, self._base = False, None
+        self.are_apart, self._base, self._is_alone = False, None, bool
+
+    @contextlib.contextmanager
+    def unless_switched(self) -> Iterator[None]:
+        """Surrounds an `end` after which a lone island must draw what it draws alone."""
+        before = None if self.switches else _saved()
+        yield
+        if before is not None:
+            before.restore()
 
     @contextlib.contextmanager
     def own(self) -> Iterator[None]:

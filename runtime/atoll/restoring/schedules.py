@@ -112,24 +112,41 @@ def step_to(schedule: Any, count: int) -> None:
             schedule.step()
 
 
-def place_of(schedule: Any) -> tuple[Any, list[dict[str, Any]]]:
-    """Returns a schedule's state and the settings that it has given its optimizer. Tensors are
-    copied on their device, without a wait."""
-    groups = [
-        {key: copy_of(group[key]) for key in _SCHEDULED if key in group}
-        for group in schedule.optimizer.param_groups
-    ]
-    parts = [{**vars(part)} for part in with_parts(schedule)]
-    return parts, groups
+class Mover:
+    """Moves a schedule to any count. Most schedules compute a rate from the one before, so it goes
+    back to a place that it has marked, and steps on from there."""
 
+    def __init__(self, schedule: Any) -> None:
+        self.schedule = schedule
+        self._marks: dict[int, tuple[list[dict[str, Any]], list[dict[str, Any]]]] = {}
+        self.mark()
 
-def return_to(schedule: Any, place: tuple[Any, list[dict[str, Any]]]) -> None:
-    """Puts a schedule and its optimizer back to an earlier `place_of`."""
-    for part, state in zip(with_parts(schedule), place[0], strict=True):
-        vars(part).update(state)
-    for group, settings in zip(schedule.optimizer.param_groups, place[1], strict=False):
-        group.update({key: value for key, value in settings.items() if key != "lr"})
-        set_rate(group, settings["lr"])
+    def mark(self, *, since: int = 0) -> None:
+        """Remembers the schedule's state, and the settings that it has given its optimizer. Forgets
+        what it needs only to go back before `since`. Tensors are copied without a wait."""
+        first = max((count for count in self._marks if count <= since), default=0)
+        self._marks = {count: place for count, place in self._marks.items() if count >= first}
+        groups = [
+            {key: copy_of(group[key]) for key in _SCHEDULED if key in group}
+            for group in self.schedule.optimizer.param_groups
+        ]
+        parts = [{**vars(part)} for part in with_parts(self.schedule)]
+        self._marks[count_of(self.schedule)] = parts, groups
+
+    def move_to(self, count: int, *, anew: bool = False) -> None:
+        """With `anew` it does not build on the optimizer's present rates."""
+        schedule = self.schedule
+        if anew or count < count_of(schedule):
+            earlier = max((at for at in self._marks if at <= count), default=min(self._marks))
+            parts, groups = self._marks[earlier]
+            for part, state in zip(with_parts(schedule), parts, strict=True):
+                vars(part).update(state)
+            for group, settings in zip(schedule.optimizer.param_groups, groups, strict=False):
+                group.update({key: value for key, value in settings.items() if key != "lr"})
+                set_rate(group, settings["lr"])
+            if earlier > count:  # It had been stepped before its first mark.
+                jump_to(schedule, count)
+        step_to(schedule, count)
 
 
 def copy_of(setting: Any) -> Any:

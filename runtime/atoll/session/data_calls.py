@@ -1,4 +1,7 @@
-"""Implements `Session.batches`: checks a call, plans its data and picks the iterator.
+"""Runs the job's data loop: checks a request, plans its data and picks the iterator.
+
+The loop yields `atoll.data.records`. `Session.batches` takes the batches out of them, and a
+trainer's `JobLoop` also counts them in its own steps.
 
 Thread: the user's.
 """
@@ -9,7 +12,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -36,7 +39,6 @@ from atoll.data.shards.batches import (
 from atoll.data.shards.plan import ShardPlan
 from atoll.data.shards.source import Shards, sources_of
 from atoll.data.sites.batches import SiteBatches, Steering
-from atoll.data.sites.private import Private, options_of
 from atoll.data.sites.roster import Claim
 from atoll.data.sources.reading import Reading
 from atoll.data.spare import spare_batches
@@ -99,14 +101,14 @@ class DataRequest:
     dataset: Any
     batch_size: int
     limits: Limits
-    seed: int
-    accumulate: int
-    drop_last: bool
-    data_parallel: DeviceMesh | ProcessGroup | None
-    collate: Collate | None
-    num_workers: int
-    loader: Mapping[str, Any]
-    private: bool | Private | Steering = False
+    seed: int = 0
+    accumulate: int = 1
+    drop_last: bool = False
+    data_parallel: DeviceMesh | ProcessGroup | None = None
+    collate: Collate | None = None
+    num_workers: int = 0
+    loader: Mapping[str, Any] = field(default_factory=dict)
+    steering: Steering = field(default_factory=Steering)
     is_global: bool = False
     """Whether the script has named the batch of the job."""
 
@@ -174,7 +176,8 @@ class DataCalls:
         self._told: object = None
 
     def batches(self, method: AttachedMethod, request: DataRequest) -> Iterator[Any]:
-        """Returns the iterator for one call. Raises MisuseError."""
+        """Returns the iterator for one call: over records for a trainer, and over batches for a
+        script. Raises MisuseError."""
         counts = {"batch_size": request.batch_size, "accumulate": request.accumulate}
         counts |= {name: getattr(request.limits, name) for name in ("steps", "samples", "tokens")}
         for name, value in counts.items():
@@ -183,7 +186,7 @@ class DataCalls:
         part = DataRank(index=self._session.shard, count=self._session.shards)
         if request.data_parallel is not None:
             part = data_rank_of(request.data_parallel)
-        steering, script = _steering_of(request.private), self._session.script
+        steering, script = request.steering, self._session.script
         if request.is_global:
             request, steering = (
                 _for_one_process(request, part.count / relative_size(self._session.peer_id)),
@@ -226,7 +229,7 @@ class DataCalls:
             number, batches = self._loops, loop(limits)
             script.data = request.dataset, *request.loader.values()
             script.is_private = partial(_is_private, steering, method)
-            if not isinstance(request.private, Steering):  # A trainer finds its place by itself.
+            if not steering.is_trainers:  # A trainer finds its place by itself.
                 is_first = self._loops == 1 and not self._session.shard
                 if is_first and request.limits.counts_passes and earlier.lacks_epochs:
                     logger.warning(_EPOCHS_UNKNOWN)
@@ -234,6 +237,7 @@ class DataCalls:
                 named = {one.name: getattr(request, one.name) for one in fields(request)}
                 named |= source.changes
                 spare = partial(spare_batches, named["dataset"], named, (limits.epochs or 1) - 1)
+                batches = (record.batch for record in batches)
                 batches = script.following(batches, method.restore_model, spare)
             yield from _drawing(self._session.draws, batches, f"loop {number}")
 
@@ -272,6 +276,10 @@ class DataCalls:
             yield start.epoch
             session.script.after_epoch()
 
+    def ask(self, method: AttachedMethod, **wishes: Any) -> None:
+        """Sets `Answer.stops` or `Answer.first_epoch` in a job with a roster."""
+        self._sites.answer(method, **wishes)
+
     def close(self) -> None:
         """Stops reading streams."""
         self._streams.close()
@@ -297,7 +305,7 @@ class DataCalls:
 
     def _has_to_divide(self, request: DataRequest) -> bool:
         """Returns whether a loop promises whole passes of data that several processes read."""
-        has_others = len(self._session.view.members) > 1 and not request.private
+        has_others = len(self._session.view.members) > 1 and request.steering.kind == "shared"
         return request.limits.counts_passes and (has_others or self._session.shards > 1)
 
     def _pass_through(self, method: AttachedMethod, data: object, steering: Steering) -> None:
@@ -315,10 +323,10 @@ class DataCalls:
         stream = sources_of(data) if steering.content is None else None
         own = steering.content or self._same.read(data, stream and stream[0])
         stored = ledger.roster.sites[0].data.content if ledger.roster else ledger.content
-        if field := difference(own, stored):
+        if name := difference(own, stored):
             raise errors.MismatchError(
                 f"the script is in its training {training.number}, which the job has finished with "
-                f"other data ({field} has other values); if the script skips finished trainings, "
+                f"other data ({name} has other values); if the script skips finished trainings, "
                 'give each its number, as in atoll.join({"training": fold + 1})'
             )
 
@@ -358,6 +366,8 @@ class DataCalls:
         plan = Plan(
             samples=0, batch_size=request.batch_size * processes * request.accumulate, **common
         )
+        shuffle = steering.shuffle.kind if steering.shuffle else 0
+        plan = replace(plan, follows_loader=steering.follows_loader, shuffle=shuffle)
         if steering.divides:
             grain = steering.cut.grain(request.batch_size, request.accumulate)
             plan = replace(plan, grain=grain, is_free=steering.cut.is_free)
@@ -401,6 +411,7 @@ class DataCalls:
             island_size=size,
             is_new_data=self._session.settings.new_data,
             counts_passes=request.limits.counts_passes,
+            shuffle=steering.shuffle,
             is_leaving=self._is_leaving,
             leave=self._leave,
             compare=partial(self._compare_with_oldest, lambda one: one.plan, check_plan),
@@ -440,12 +451,12 @@ class DataCalls:
         else:
             content = first_value(steering.content, self._cursor.gather)
         source = method.adapted(source)  # Replicas cut the data into steps.
-        if steering.kind == "shared" and not steering.marks_rounds and not method.ledger.roster:
+        if steering.kind == "shared" and not steering.is_trainers and not method.ledger.roster:
             refuses = limits.rounds is None
             checking = partial(self._same.checking, method, refuses=refuses, may_be_redrawn=is_pass)
             return self._telling(method, iterate(source, limits, checking), plan, steering)
         if isinstance(source, StreamSource) and steering.kind != "shared":
-            source.reader.hide_states(trusts_shards=steering.marks_rounds)
+            source.reader.hide_states(trusts_shards=steering.is_trainers)
         claim = Claim(
             name=steering.options.name or self._session.island,
             kind=steering.kind,
@@ -454,10 +465,10 @@ class DataCalls:
             content=content,
             has_weight=steering.options.weight is not None,
         )
-        if self._same.is_redrawn(method, claim, may_be=is_pass or steering.marks_rounds):
+        if self._same.is_redrawn(method, claim, may_be=is_pass or steering.is_trainers):
             claim = replace(claim, content="", is_redrawn=True)
         # A trainer's one call spans all passes. Its stream cannot be read beside the job's reader.
-        watched = content if steering.marks_rounds and not streams else ""
+        watched = content if steering.is_trainers and not streams else ""
         changed = partial(self._same.has_changed, watched, data, None)
         check = partial(self._same.check_own, claim, data, streams)
         batches = self._sites.iterate(method, source, claim, steering, limits, changed, check)
@@ -466,12 +477,11 @@ class DataCalls:
     def _telling(
         self, method: AttachedMethod, batches: Iterator[Any], plan: Plan, steering: Steering
     ) -> Iterator[Any]:
-        """Shows a trainer the shape of each batch's step. The oldest island says how the batch is
-        divided, at first and whenever the islands change."""
+        """Has the oldest island say how the batch is divided, at first and whenever the islands
+        change."""
         session, turn = self._session, None
         for batch in batches:
-            steering.step = self._cursor.step
-            if turn != method.turn and (steering.divides or steering.marks_rounds):
+            if turn != method.turn and (steering.divides or steering.is_trainers):
                 turn, ledger, view = method.turn, method.ledger, session.view
                 peers = [one.peer for one in ledger.ahead or ledger.shares if one.sizes]
                 now = (ledger.division.plan, peers) if ledger.division else len(view.ids) > 1
@@ -553,10 +563,3 @@ def _for_one_process(request: DataRequest, processes: Fraction) -> DataRequest:
 def _is_private(steering: Steering, method: AttachedMethod) -> bool:
     roster = method.ledger.roster
     return steering.kind == "private" or (roster is not None and len(roster.sites) > 1)
-
-
-def _steering_of(private: object) -> Steering:
-    if isinstance(private, Steering):
-        return private
-    options = options_of(private)
-    return Steering(kind="private" if options else "shared", options=options or Private())

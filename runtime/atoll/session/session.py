@@ -20,6 +20,8 @@ from atoll.data.extent import extent_of, left_out
 from atoll.data.journal import Entry, Restart, append, by_job_clock, files_in
 from atoll.data.ledger import Share
 from atoll.data.loading import Dataset
+from atoll.data.sites.batches import Steering
+from atoll.data.sites.private import Private, options_of
 from atoll.restoring.script_loops import bound
 from atoll.session.data_calls import DataRequest
 from atoll.session.ending import Ending
@@ -41,9 +43,9 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
+    from atoll.data.records import Drawn, RoundBegins
     from atoll.data.shards.position import PiecesByIsland
     from atoll.data.shards.source import ShardMixture, Shards
-    from atoll.data.sites.private import Private
     from atoll.storage.checkpoint.nearby import Saving
     from atoll.storage.checkpoint.read import Targets
     from atoll.storage.checkpoint.site import Site
@@ -292,7 +294,7 @@ class Session(Lifetime):
                 "make the method first: outer = atoll.DiLoCo(session, ...), or for replicas the "
                 "FaultTolerantOptimizer"
             )
-        options = dict(loader or {})
+        options, site = dict(loader or {}), options_of(private)
         request = DataRequest(
             dataset=dataset,
             batch_size=_one_size(batch_size, global_batch_size),
@@ -311,9 +313,19 @@ class Session(Lifetime):
             collate=collate,
             num_workers=num_workers,
             loader=options,
-            private=private,
+            steering=Steering(kind="private" if site else "shared", options=site or Private()),
         )
         return self._data.batches(self._method, request)
+
+    def records(self, request: DataRequest) -> Iterator[Drawn | RoundBegins]:
+        """Works like `batches`, and tells of the steps and rounds too. Used by trainers."""
+        assert self._method is not None
+        return self._data.batches(self._method, request)
+
+    def ask_job(self, **wishes: Any) -> None:
+        """Asks the job to stop, or to go on with a later pass. Used by trainers."""
+        assert self._method is not None
+        self._data.ask(self._method, **wishes)
 
     # --- hooks for methods ------------------------------------------------------------------------
 

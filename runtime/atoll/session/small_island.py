@@ -78,7 +78,7 @@ class SmallIslandSession:
     # --- methods and data -------------------------------------------------------------------------
 
     batches, epochs, before_method = Session.batches, Session.epochs, Session.before_method
-    _close_trained = Session._close_trained
+    records, ask_job, _close_trained = Session.records, Session.ask_job, Session._close_trained
 
     def attach(self, method: AttachedMethod, state: object = None, saved: object = None) -> None:
         """Sets the method that `batches` feeds. Each sibling must have attached its part of it."""

@@ -30,8 +30,11 @@ from atoll.restoring import frames
 from atoll.restoring.script_loops import bound
 from atoll.system.libraries import releases
 from atoll.system.libraries.overrides import Overrides
-from atoll.trainers.loaders import data_of, note_tokenizer, reseed
-from atoll.trainers.rounds import Divide, TrainerRounds
+from atoll.trainers.loaders import data_of, draw_as, note_tokenizer
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice, Divide, Start, Training
+from atoll.trainers.loop.records import Batch
+from atoll.trainers.loop.schedules import Schedule
 
 if TYPE_CHECKING:
     import torch
@@ -99,9 +102,7 @@ def on_island(
     if not hasattr(optimizer, "gradient_state"):
         raise MisuseError("pass the optimizer that accelerator.prepare has returned")
     unwrapped_if_alone(model)
-    loop = TrainerRounds(
-        method, rounds=rounds, private=private, divide=divide, settings=settings, options=options
-    )
+    loop = JobLoop(Choice(method, rounds, private, divide, settings, options))
     return IslandLoader(loop, accelerator, model, optimizer, loader, (epochs, steps), seed)
 
 
@@ -110,7 +111,7 @@ class IslandLoader:
 
     def __init__(
         self,
-        rounds: TrainerRounds,
+        rounds: JobLoop,
         accelerator: Accelerator,
         model: torch.nn.Module,
         optimizer: Any,
@@ -126,9 +127,10 @@ class IslandLoader:
         self._loss: torch.Tensor | None = None
         self._resumed: dict[str, Any] | None = None
         self._variables: list[KeptVariable] = []
-        self._has_begun, self._entries = False, -1
-        schedules = self._schedules
-        rounds.note_schedules(one.scheduler for one in schedules if one.step_with_optimizer)
+        self._has_begun = self._is_unfinished = False
+        self._first_count = 0  # Accelerate's count of batches before this step's first
+        self._own_passes = 0  # over a loader that the script keeps
+        rounds.schedules.note(own.scheduler for own in self._schedules)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
 
@@ -174,43 +176,52 @@ class IslandLoader:
         if rounds.feeds:
             limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
             script.after_epoch()
+            if self._is_unfinished and not self._steps:  # The script has left its last loop.
+                rounds.end_epoch(rounds.now.epoch)
             script.begin(limits, counts_passes=not self._steps)
-            # A small island's method has it for all its shard groups.
-            restore = getattr(
-                rounds.method, "restore_model", rounds.method.rounds_feed.restore_model
-            )
-            batches = script.following(batches, restore, self._spare)
+            batches = script.following(batches, rounds.restore_model, self._spare)
             session.draws.enter()
-        for batch in batches:
-            if rounds.feeds and self._entries != session.comeback.count and not script.is_repeating:
-                self._entries = session.comeback.count
-                rounds.move_anew()
-            yield batch
+            draw_as(self._loader)
+        yield from batches
+        self._is_unfinished = False
         if rounds.feeds and rounds.is_training:
             session.draws.leave(f"pass {self._loops}")
-        if rounds.over and not script.is_behind:
+        if rounds.now.is_over and not script.is_behind:
             self.close()
 
     def _batches(self) -> Iterator[Any]:
-        rounds = self.rounds
-        while not rounds.over and (self._steps or rounds.epoch < self._loops):
-            for batch in rounds.batches() if rounds.feeds else self._loader:
-                if rounds.own_step and not rounds.step_shape.index:
-                    self._accelerator.gradient_accumulation_steps = rounds.own_step.accumulate
-                    self._accelerator.step = 0
-                yield send_to_device(batch, self._accelerator.device)
-                if rounds.over:
+        rounds, accelerator = self.rounds, self._accelerator
+        while not rounds.now.is_over and (self._steps or self._epoch < self._loops):
+            for batch in self._fed() if rounds.feeds else self._loader:
+                if not rounds.feeds:
+                    rounds.before_step()
+                yield send_to_device(batch, accelerator.device)
+                if rounds.now.is_over:
                     break
-                rounds.moves_schedules = True  # The script has stepped them.
-                rounds.look()
-            rounds.epoch += not rounds.feeds
-            if rounds.feeds and rounds.is_training and not self._steps:
+            self._own_passes, self._is_unfinished = self._own_passes + 1, False
+            if rounds.feeds and rounds.is_training and self._steps:
+                draw_as(self._loader)
+            elif rounds.feeds and rounds.is_training:
                 rounds.commit()  # An outage could otherwise undo the code after the epoch.
+
+    def _fed(self) -> Iterator[Any]:
+        accelerator, epoch = self._accelerator, self._epoch
+        for record in self.rounds.records(epoch):
+            if isinstance(record, Batch):
+                if (batches := record.step.batches) and not record.index:
+                    # Alone it divides an epoch's short last step by the usual number too.
+                    usual = max(batches, self._accumulate if record.step.scale == 1 else 0)
+                    accelerator.gradient_accumulation_steps = usual
+                    accelerator.step = self._first_count = usual - batches
+                yield record.value
+
+    @property
+    def _epoch(self) -> int:
+        return self.rounds.now.epoch if self.rounds.feeds else self._own_passes
 
     def _spare(self) -> Iterator[Any]:
         for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
             yield send_to_device(batch, self._accelerator.device)
-        self.rounds.moves_schedules = True
 
     def close(self) -> None:
         """Ends the job early on all islands, as `accelerator.end_training()` does. Idempotent.
@@ -219,12 +230,12 @@ class IslandLoader:
         """
         rounds = self.rounds
         self._overrides.close()
-        script = rounds.session.script if rounds.is_training and not rounds.over else None
-        if script is not None and (script.is_behind or (not self._loops and rounds.epoch)):
+        script = rounds.session.script if rounds.is_training and not rounds.now.is_over else None
+        if script is not None and (script.is_behind or (not self._loops and self._epoch)):
             error = script.why_unfinished() if script.has_epochs else None
             error = error or MisuseError(
                 f"the script stops in epoch {self._loops}, and the job is in epoch "
-                f"{rounds.epoch + 1}. Completed epochs give no batch, so they look like no "
+                f"{self._epoch + 1}. Completed epochs give no batch, so they look like no "
                 f"progress in {script.line}; {script.use_epochs}"
             )
             rounds.end(self._model, error)
@@ -270,16 +281,21 @@ class IslandLoader:
         self._accumulate = accumulate
         self._overrides.callback(setattr, accelerator, "gradient_accumulation_steps", accumulate)
         batches = len(self) if data.length or hasattr(data.dataset, "__len__") else 0
-        rounds.begin(
-            self._model,
-            self._optimizer.optimizer,
+        stepped = [own for own in schedules if own.step_with_optimizer]
+        in_use = [Schedule(own.scheduler, self._rate_of(own)) for own in schedules]
+        done = self._resumed and self._resumed["position"].get("course", {}).get("done")
+        training = Training(
+            model=self._model,
+            optimizer=self._optimizer.optimizer,
             steps=self._steps or math.ceil(batches / accumulate) * (self._epochs or 0),
             epochs=self._epochs,
             data=data,
-            resumed=self._resumed,
-            schedules=[one.scheduler for one in schedules],
+            start=Start(step=done[0] if done else 0, stored=self._resumed),
+            schedules=lambda: in_use,
+            wrappers=stepped,
             keep=self._registered(),
         )
+        rounds.begin(training)
         script = rounds.session.script
         held = (frames.parts_of(one) for one in frames.scopes_of(frames.script_frames()).values())
         name = next((key for one in held for key, value in one.items() if value is self), "loader")
@@ -288,7 +304,7 @@ class IslandLoader:
             self._variables = []
             script.keep(variables)
             due = script.due
-            if self._resumed and rounds.method.rounds.has_share and not (due and due.number):
+            if self._resumed and rounds.round.has_share and not (due and due.number):
                 logger.warning(
                     "the job goes on from load_state, which does not have %s; put them into an "
                     "object for accelerator.register_for_checkpointing, or leave load_state out",
@@ -296,23 +312,23 @@ class IslandLoader:
                 )
         script.data += self, self._loader, accelerator
         if not rounds.feeds:
-            reseed(self._loader, rounds.seed(self._seed))
-        for one in schedules:
-            if one.step_with_optimizer:
-                is_once = one.split_batches or isinstance(one, DeepSpeedSchedulerWrapper)
-                rate = 1 if is_once else accelerator.num_processes
-                rounds.catch_up(one.scheduler, rate=rate)
-                rounds.method.rounds.script.loop.state.leave_alone(one)
+            rounds.reseed(self._loader, self._seed)
+        rounds.enter(0)
         accelerator.step = 0  # A resumed round begins with a whole optimizer step.
         self._overrides.wrap(accelerator, "backward", self._backward)
         self._overrides.wrap(accelerator, "end_training", self._end_training)
         self._overrides.wrap(self._optimizer, "step", self._step)
 
+    def _rate_of(self, schedule: Any) -> int:
+        """Returns the steps that a prepared schedule takes for each of the optimizer's."""
+        is_once = schedule.split_batches or isinstance(schedule, DeepSpeedSchedulerWrapper)
+        return int(schedule.step_with_optimizer and (is_once or self._accelerator.num_processes))
+
     def _backward(self, backward: Callable[..., None], loss: torch.Tensor, **kwargs: Any) -> None:
-        own = self.rounds.own_step
-        if own and own.accumulate != self._accumulate and not self._accelerator.step:
+        own = self.rounds.last_step.batches
+        if own and own != self._accumulate and self._accelerator.step == self._first_count:
             raise MisuseError(
-                f"this island's step has {own.accumulate} batches and not {self._accumulate}, but "
+                f"this island's step has {own} batches and not {self._accumulate}, but "
                 "the loop counts them by itself; put its body under `with accelerator."
                 "accumulate(model):`, or pass divide=False to on_island"
             )
@@ -323,12 +339,13 @@ class IslandLoader:
         step(*args, **kwargs)
         if self._accelerator.sync_gradients:
             loss, self._loss = self._loss, None
-            batches = self._accelerator.gradient_accumulation_steps
+            batches = self.rounds.last_step.batches or self._accumulate
             self._accelerator.gradient_accumulation_steps = self._accumulate
             self._accelerator.step = 0
-            self.rounds.moves_schedules = False
-            goes_on = self.rounds.step(None if loss is None else loss / batches)
-            if not (goes_on or self._is_stored_after_body):
+            is_repeated, epoch = self.rounds.session.script.is_repeating, self._epoch
+            now = self.rounds.step(None if loss is None else loss / batches)
+            self._is_unfinished = not is_repeated and now.epoch == epoch
+            if now.is_over and not (is_repeated or self._is_stored_after_body):
                 self.close()  # Many scripts leave their loop after the last step.
 
     @property
@@ -350,6 +367,12 @@ class IslandLoader:
     def _load(self, models: object, folder: str) -> None:
         if (path := Path(folder, _POSITION_FILE)).exists():
             self._resumed = json.loads(path.read_text())
+        elif not self._has_begun and self._accelerator.is_main_process:
+            logger.warning(
+                "%s is not of a job and does not tell its step, so the job takes all of its steps "
+                "from there; give on_island only the epochs or steps that are left",
+                folder,
+            )
 
 
 def check_accelerator(accelerator: Accelerator) -> None:

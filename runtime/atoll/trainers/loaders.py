@@ -21,11 +21,11 @@ from torch.utils import data as torch_data
 
 from atoll.data import content as contents
 from atoll.data.batch_cut import Cut
-from atoll.data.batches import StepShape
 from atoll.data.generators import undisturbed
 from atoll.data.libraries import mosaic
 from atoll.data.probing import content_of, content_of_stream
 from atoll.data.ranks import WHOLE, DataRank
+from atoll.data.records import StepShape
 from atoll.data.samplers import (
     Batch,
     Ordered,
@@ -38,6 +38,7 @@ from atoll.data.samplers import (
 )
 from atoll.data.shards.source import Shards, sources_of, stream_of
 from atoll.data.shards.stream import Adapted
+from atoll.data.shuffle import Shuffle, draw_seed, shuffle_of
 from atoll.data.sources.by_process import own_batches
 from atoll.data.sources.loops import announce
 from atoll.data.sources.reading import WORKER_OPTIONS, Reading
@@ -77,6 +78,8 @@ class TrainerData:
     """Takes the place of `dataset` in a job that cuts a sampler's batches."""
     released: Callable[[], TrainerData] | None = None
     """Describes the loader for a job that 0.5 or an earlier release has begun with a stream."""
+    shuffle: Shuffle | None = None
+    """The order of a loader that shuffles all samples."""
     repeats: int = 1
     """The trainer gets each batch this many times."""
     stride: int = 1
@@ -150,7 +153,9 @@ def data_of(
         data = None
     with undisturbed(None if data else plain, variables_of):
         data = data or _as_batches(plain, most_batches, is_plain=is_plain)
-    arguments = {**data.arguments, "accumulate": accumulate, "seed": gathered(seed)[0] % (1 << 31)}
+    own = data.shuffle.seed if data.shuffle else None
+    own = gathered(seed % (1 << 31) if own is None else own % (1 << 32))[0]  # torch uses 32 bits.
+    arguments = {**data.arguments, "accumulate": accumulate, "seed": own}
     again = functools.partial(
         data_of,
         loader,
@@ -195,6 +200,13 @@ def note_tokenizer(model: torch.nn.Module, *owners: Any) -> None:
         export_with(model, tokenizer)
 
 
+def draw_as(loader: Any) -> None:
+    """Draws from the global generator what a loader does when a pass begins, so that a lone island
+    goes on with the random numbers that it has alone."""
+    if isinstance(loader, torch_data.DataLoader) and loader.generator is None:
+        draw_seed()
+
+
 def reseed(loader: Any, seed: int) -> None:
     """Makes a loader that its trainer keeps shuffle by this island's seed."""
     for sampler in samplers_of(loader):
@@ -215,7 +227,11 @@ def _as_batches(loader: Any, most: int | None, *, is_plain: bool) -> TrainerData
         length = len(loader)
     length = min(filter(None, (length, most)), default=0)
     if not is_plain or isinstance(loader.dataset, torch_data.IterableDataset):
-        return whole_batches(Shards(lambda _: _Batches(loader, most), 1), length)
+        is_own = not isinstance(loader, torch_data.DataLoader) and hasattr(loader, "__dict__")
+        before = {**vars(loader)} if is_own else {}  # It may go on where the probe has ended.
+        data = whole_batches(Shards(lambda _: _Batches(loader, most), 1), length)
+        getattr(loader, "__dict__", {}).update(before)
+        return data
     is_batched = loader.batch_sampler is not None
     stream = SampledBatches(
         loader.dataset,
@@ -282,10 +298,12 @@ def _taken_apart(
     if not has_one_length(sampler):
         return None
     length = min(len(sampler), most * size * part.count if most else len(sampler))
-    if shuffles_all(sampler) and length == len(dataset):
-        content = content_of(dataset)
-        return TrainerData(dataset=dataset, content=content, arguments=arguments, source=dataset)
-    keeps = not shuffles_all(sampler)
+    keeps, shuffle = not shuffles_all(sampler), None
+    if not (keeps or hasattr(dataset, "sample_order")):
+        shuffle = shuffle_of(batches.sampler, loader.generator, len(sampler))
+    common = {"arguments": arguments, "source": dataset, "shuffle": shuffle}
+    if not keeps and length == len(dataset):
+        return TrainerData(dataset=dataset, content=content_of(dataset), **common)
     ordered = Ordered(dataset, sampler, length)
     is_order = not keeps or type(sampler).__module__.startswith(_ORDERS)
     why_whole = "" if is_order else f"its {type(sampler).__name__} chooses each batch"
@@ -293,9 +311,8 @@ def _taken_apart(
         cut=Cut(is_free=True, why_whole=why_whole),
         dataset=ordered.in_batches(size, drop_last=batches.drop_last) if keeps else ordered,
         content=ordered.content(),
-        arguments=arguments,
-        source=dataset,
         ungrouped=ordered,
+        **common,
     )
 
 

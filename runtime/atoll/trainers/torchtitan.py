@@ -22,12 +22,14 @@ from typing import TYPE_CHECKING, Any
 
 from atoll import errors
 from atoll.data.batch_cut import Cut
-from atoll.data.shards.ledger import all_items
 from atoll.data.shards.source import Shards
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.loaders import TrainerData, gathered, whole_batches
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice, Divide, Start, Training
+from atoll.trainers.loop.records import Batch
+from atoll.trainers.loop.schedules import Schedule
 from atoll.trainers.rewinding import RewindingLoader, joined
-from atoll.trainers.rounds import Divide, TrainerRounds
 
 if TYPE_CHECKING:
     import torch
@@ -71,20 +73,11 @@ def on_island(
     Raises:
         MisuseError: An argument is invalid.
     """
-    make_rounds = functools.partial(
-        TrainerRounds,
-        method,
-        rounds=rounds,
-        private=private,
-        divide=divide,
-        settings=settings,
-        options=options,
-    )
-    make_rounds()  # checks the arguments
+    choice = Choice(method, rounds, private, divide, settings, options)
 
     class IslandTrainer(trainer):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            self.rounds = make_rounds()
+            self.rounds = JobLoop(choice)
             super().__init__(*args, **kwargs)
 
         def train(self) -> None:
@@ -99,7 +92,7 @@ def on_island(
 class _Run:
     """One call of `train`. From 0.4 on, an engine holds what the trainer held before."""
 
-    def __init__(self, trainer: Any, rounds: TrainerRounds) -> None:
+    def __init__(self, trainer: Any, rounds: JobLoop) -> None:
         self._trainer, self._rounds = trainer, rounds
         engine = self._engine = getattr(trainer, "engine", trainer)
         self._optim = getattr(engine, "optim", engine)
@@ -151,17 +144,18 @@ class _Run:
         step = self._saved_at = getattr(self._engine, self._step_name)
         path = self._position_file(step)
         saved = json.loads(gathered(path.read_text() if path and path.exists() else "{}")[0])
-        rounds.begin(
-            self._engine.model_parts[0],
-            next(iter(self._optim.optimizers)),
+        training = Training(
+            model=self._engine.model_parts[0],
+            optimizer=next(iter(self._optim.optimizers)),
             steps=steps,
             epochs=1,  # torchtitan stops if its loader ends.
             max_steps=steps,
             data=self._data(saved),
-            resumed={"position": saved.get("position", step)} if step else None,
+            start=Start(step=step, stored={"position": saved["position"]} if saved else None),
+            schedules=lambda: [*map(Schedule, self._optim.lr_schedulers)],
         )
-        for schedule in self._optim.lr_schedulers:
-            rounds.catch_up(schedule)
+        rounds.begin(training)
+        rounds.enter(0)
         if rounds.feeds and self._checkpointer is not None:
             states = {**self._checkpointer.states, "dataloader": self._loader}
             self._overrides.set(self._checkpointer, "states", states)
@@ -194,8 +188,8 @@ class _Run:
         return None if "://" in folder or not step else Path(folder, "atoll", f"{step}.json")
 
     def _show_step(self) -> int:
-        setattr(self._engine, self._step_name, self._rounds.steps_done)
-        return self._rounds.steps_done
+        setattr(self._engine, self._step_name, step := self._rounds.now.steps)
+        return step
 
     # --- around the trainer's methods -------------------------------------------------------------
 
@@ -211,13 +205,14 @@ class _Run:
         step = self._show_step()
         if self._checkpointer and self._saved_at < step == self._config.training.steps:
             self._checkpointer.save(step, last_step=True)
-        return not rounds.over
+        return not rounds.now.is_over
 
     def _own_batches(self) -> Iterator[Any]:
-        while not self._rounds.over:
-            yield from (
-                [self._drawn.pop()] if self._drawn else itertools.islice(self._rounds.batches(), 1)
+        while not (now := self._rounds.now).is_over:
+            batches = (
+                own.value for own in self._rounds.records(now.epoch) if isinstance(own, Batch)
             )
+            yield from [self._drawn.pop()] if self._drawn else itertools.islice(batches, 1)
 
     def _batch_generator(self, generate: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
         yield from generate(self._own_batches() if self._rounds.feeds else loader)
@@ -231,8 +226,9 @@ class _Run:
     def _train_step(self, train_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._losses.clear()
         with Overrides() as meanwhile:
-            if (own := self._rounds.own_step) is not None:
-                meanwhile.set(self._trainer, "gradient_accumulation_steps", own.accumulate)
+            self._rounds.before_step()
+            if (batches := self._rounds.last_step.batches) is not None:
+                meanwhile.set(self._trainer, "gradient_accumulation_steps", batches)
             train_step(*args, **kwargs)
         self._rounds.step(sum(self._losses[1:], self._losses[0]) if self._losses else None)
         self._show_step()
@@ -251,12 +247,7 @@ class _Run:
         if rounds.has_left_in_round:
             return None
         self._saved_at, state = step, rounds.state(tensors=False)
-        roster = rounds.method.ledger.roster
-        if self._loader and roster and (reader := roster.reader(rounds.session.peer_id)):
-            (ledger,) = rounds.method.rounds.shared.stream.sources[roster.sources_of(reader.site)]
-            marks = (getattr(item, "mark", None) for item in all_items(ledger))
-            at = min((mark.at if mark else 0 for mark in marks), default=0)
-            at //= reader.plan.size // reader.plan.parts  # The marks may count rows.
+        if self._loader and (at := rounds.stream_mark) is not None:
             while len(found := {*gathered(self._loader.mark(at))}) > 1:
                 at = min(found)
             state |= {"batch": found.pop(), "content": self._content}

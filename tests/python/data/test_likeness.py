@@ -7,11 +7,14 @@ import pytest
 import torch
 
 import atoll
+from atoll.data.batches import Limits
 from atoll.data.content import difference
 from atoll.data.likeness import same_rows
 from atoll.data.probing import content_of
+from atoll.data.records import Drawn
 from atoll.data.sites.batches import Steering
 from atoll.data.sites.private import Private
+from atoll.session.data_calls import DataRequest
 from scripts_in_threads import net, run_islands
 
 KINDS = {
@@ -62,6 +65,13 @@ def test_few_different_rows_are_told_apart_too():
     assert not told(rows(8, 0), rows(0, 0))
 
 
+def train_on(data, steering, session, outer):
+    request = DataRequest(dataset=data, batch_size=4, limits=Limits(epochs=1), steering=steering)
+    for record in session.records(request):
+        if isinstance(record, Drawn):
+            outer.step()
+
+
 @pytest.mark.in_memory
 @pytest.mark.parametrize(
     ("kind", "is_same", "refused"),
@@ -73,8 +83,7 @@ def test_only_undeclared_data_with_the_same_rows_is_refused(kind, is_same, refus
         outer = atoll.DiLoCo(session, model := net(), torch.optim.SGD(model.parameters()))
         steering = Steering(kind=kind, options=Private(wait_s=0))
         data = rows[:: 1 if session.island == "a" else -1]
-        for _ in session.batches(data, batch_size=4, epochs=1, private=steering):
-            outer.step()
+        train_on(data, steering, session, outer)
 
     errors = [str(one) for one in run_islands(train)[0].values() if one]
     assert ["in another order" in one for one in errors] == [True] * refused, errors
@@ -117,8 +126,7 @@ def test_a_stream_with_the_same_rows_is_refused(kind, change, said):
     def train(session):
         outer = atoll.DiLoCo(session, model := net(), torch.optim.SGD(model.parameters()))
         steering, data = Steering(kind="either", options=Private(wait_s=0)), streams[session.island]
-        for _ in session.batches(data, batch_size=4, epochs=1, private=steering):
-            outer.step()
+        train_on(data, steering, session, outer)
 
     errors = [str(one) for one in run_islands(train)[0].values() if one]
     assert [said in one for one in errors] == [True] * bool(said), errors

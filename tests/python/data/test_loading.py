@@ -107,8 +107,8 @@ def source_of(method: Rounds, loader: Loader, **more: Any) -> Source:
 def run(method: Rounds, workers: int, dataset: Any = None, **options: Any) -> list[Any]:
     got = []
     loader = Loader(dataset or Pairs(), None, workers=workers, options=options)
-    for batch in iterate(source_of(method, loader), Limits(epochs=1)):
-        got.append(batch)
+    for drawn in iterate(source_of(method, loader), Limits(epochs=1)):
+        got.append(drawn.batch)
         method.step()
     return got
 

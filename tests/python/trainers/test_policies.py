@@ -12,7 +12,8 @@ from trainer_job import needs
 
 from atoll.data.journal import audit
 from atoll.system.libraries.overrides import Overrides
-from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice
 from atoll.trainers.trl.state import TrlState
 from variants import full
 
@@ -219,9 +220,9 @@ def test_islands_send_a_vllm_server_seeds_of_their_own():
     def seeds_of(island):
         client = object.__new__(VLLMClient)
         client.model, client.base_url, client._post = "model", "", post
-        rounds = TrainerRounds(None, rounds=None, settings=None, options={})
+        rounds = JobLoop(Choice())
         rounds._session = SimpleNamespace(island=island, draws=SimpleNamespace(are_apart=True))
-        rounds._method = SimpleNamespace(round=0)
+        rounds._engine = SimpleNamespace(method=SimpleNamespace(round=0))
         trainer = SimpleNamespace(
             args=SimpleNamespace(seed=42),
             callback_handler=SimpleNamespace(callbacks=[]),

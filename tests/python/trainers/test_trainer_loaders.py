@@ -12,10 +12,12 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from atoll.data.content import difference
 from atoll.data.ranks import WHOLE
+from atoll.restoring.schedules import Mover
 from atoll.trainers.loaders import data_of
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice, Training
+from atoll.trainers.loop.records import Batch
 from atoll.trainers.rewinding import RewindingLoader
-from atoll.trainers.rounds import TrainerRounds
-from atoll.trainers.state.schedules import MovableSchedule
 from atoll.trainers.tools.swift import plain_loader
 
 ROWS = list(range(24))
@@ -37,17 +39,17 @@ def described(loader, **more):
 
 def passes_of(data):
     model = torch.nn.Linear(1, 1)
-    rounds = TrainerRounds(
-        None, rounds=None, settings={"metrics_port": -1}, options={"sync_every": 4}
-    )
-    rounds.begin(model, torch.optim.SGD(model.parameters()), steps=0, epochs=2, data=data)
+    loop = JobLoop(Choice(settings={"metrics_port": -1}, options={"sync_every": 4}))
+    inner = torch.optim.SGD(model.parameters())
+    loop.begin(Training(model=model, optimizer=inner, steps=0, epochs=2, data=data))
     passes = [[], []]
-    for samples in passes:
-        for batch in rounds.batches():
-            samples += batch.tolist()
-            rounds.step(None)
-    assert rounds.over
-    rounds.end(model)
+    for epoch, samples in enumerate(passes):
+        for record in loop.records(epoch):
+            if isinstance(record, Batch):
+                samples += record.value.tolist()
+                loop.step(None)
+    assert loop.now.is_over
+    loop.end(model)
     return passes
 
 
@@ -62,7 +64,7 @@ def passes_of(data):
     ],
 )
 def test_arguments_without_a_method_mean_diloco_unless_only_auto_has_one(options, is_auto):
-    assert TrainerRounds(None, rounds=None, settings=None, options=options).chooses == is_auto
+    assert JobLoop(Choice(options=options)).chooses == is_auto
 
 
 @pytest.mark.parametrize(
@@ -124,7 +126,7 @@ def test_a_stateful_loader_is_read_from_any_batch_with_few_states():
 def test_a_schedule_moves_both_ways(make):
     twin, schedule = (make(torch.optim.SGD([torch.ones(1)], lr=1.0)) for _ in range(2))
     rates = [(twin.get_last_lr()[0], twin.step())[0] for _ in range(20)]
-    movable = MovableSchedule(schedule)
+    movable = Mover(schedule)
     for step in (0, 2, 9, 9, 10, 3, 19, 19, 19, 0):
         movable.move_to(step)
         assert schedule.optimizer.param_groups[0]["lr"] == pytest.approx(rates[step])

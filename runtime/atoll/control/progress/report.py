@@ -85,7 +85,7 @@ def appended(memo: bytes, report: RoundReport) -> bytes:
         *map(asdict, report.orders),
     ]
     fields += [astuple(report.rates)] if report.rates else []
-    fields += [asdict(report.counted)] if report.counted else []
+    fields += [report.counted.to_json()] if report.counted else []
     body = json.dumps(fields, separators=(",", ":")).encode()
     return memo + body + len(body).to_bytes(2, "little") + _MARK
 

@@ -153,8 +153,8 @@ def to_json(progress_state: ProgressState) -> dict[str, Any]:
         "obeyed": progress_state.obeyed,
         "inner": progress_state.inner,
         "rules": progress_state.rules,
-        **({"earlier": [*progress_state.earlier]} if any(progress_state.earlier) else {}),
-        **({"counts": job_counts.to_json(counts)} if counts.sums else {}),
+        **({"earlier": [*map(int, progress_state.earlier)]} if any(progress_state.earlier) else {}),
+        **({"counts": job_counts.to_json(counts)} if counts.sums or counts.tallies else {}),
     }
 
 

@@ -15,7 +15,6 @@ from atoll.data.batches import (
     Cursor,
     DataSource,
     RoundMethod,
-    StepShape,
     differences,
     log_changes,
     wait_if_short,
@@ -23,6 +22,7 @@ from atoll.data.batches import (
 from atoll.data.loading import Collate, collate_or_default
 from atoll.data.plan import Plan
 from atoll.data.ranks import DataRank
+from atoll.data.records import Drawn, StepShape
 from atoll.data.shards import ledger as ledgers
 from atoll.data.shards.island_channel import IslandChannel
 from atoll.data.shards.plan import ShardPlan
@@ -121,7 +121,7 @@ class StreamSource(DataSource):
             )
         self.method.open_batch(division.plan if division else self.batch)
 
-    def batches(self, share: AgreedShare) -> Iterator[Any]:
+    def batches(self, share: AgreedShare) -> Iterator[Drawn]:
         return round_batches(self, slice(None))
 
     def finish(self) -> None:
@@ -170,7 +170,7 @@ def arguments_of(plan: ShardPlan) -> dict[str, object]:
     }
 
 
-def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
+def round_batches(source: StreamSource, own: slice) -> Iterator[Drawn]:
     """Yields the remaining batches of one round, then ends the round if the method has not.
     `own` selects the ledgers of this island's stream."""
     method, reader, cursor = source.method, source.reader, source.cursor
@@ -196,7 +196,7 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
         batches, counts = step
         for number, (samples, count) in enumerate(zip(batches, counts, strict=True), 1):
             batch = source.collate(samples)
-            cursor.step = StepShape(sum(counts), len(batches), number - 1)
+            shape = StepShape(sum(counts), len(batches), number - 1, reader.steps - 1, steps)
             is_last = reader.steps == steps and number == len(batches)
             tokens = cursor.tokens.drew(
                 tokens_of(batch, len(samples) * scale.size) if count else 0,
@@ -205,7 +205,7 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Any]:
                 last=is_last,
             )
             method.drew(count * scale.size * scale.processes, tokens, batch)
-            yield batch
+            yield Drawn(batch, shape)
             if method.turn != turn:
                 return
     if method.turn == turn:

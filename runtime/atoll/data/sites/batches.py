@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import astuple, dataclass, field, replace
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll import errors
 from atoll.data import batches as sized
@@ -21,6 +21,7 @@ from atoll.data import ledger as ledgers
 from atoll.data.agreement import AgreedShare, DataSession, Topic, first_value
 from atoll.data.batch_cut import Cut
 from atoll.data.content import Content
+from atoll.data.records import Drawn, RoundBegins
 from atoll.data.shards import batches as streamed
 from atoll.data.shards import ledger as shard_ledgers
 from atoll.data.sites import roster as rosters
@@ -28,46 +29,52 @@ from atoll.data.sites.private import Private
 from atoll.data.sites.roster import Claim, Kind, Roster
 from atoll.data.tokens import targets_of
 
+if TYPE_CHECKING:
+    from atoll.data.shuffle import Shuffle
+
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S = 0.05
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Steering:
-    """How an island reads. A trainer passes one as `private`, and keeps it to stop the job."""
+    """How an island reads its data.
 
-    kind: Kind
-    options: Private
+    Attributes:
+        content: The data's summary, if the caller has made it.
+        length: The number of samples in a stream, if known.
+        is_trainers: Whether a trainer reads it, and not `Session.batches`.
+        divides: Whether the batch is the job's, which the islands divide as far as `cut` allows.
+        follows_loader: As in `Plan`. `shuffle` then gives the order.
+    """
+
+    kind: Kind = "shared"
+    options: Private = field(default_factory=Private)
     content: Content | None = None
-    """The data's summary, if the caller has made it."""
     length: int = 0
-    """The number of samples in a stream, if known."""
-    marks_rounds: bool = False
-    """Whether the iterator yields a `RoundBegins` before it draws from a round."""
+    is_trainers: bool = False
     divides: bool = False
-    """Whether the script's batch is the job's, which the islands divide as far as `cut` allows."""
     cut: Cut = field(default_factory=Cut)
-    step: sized.StepShape = field(default_factory=sized.StepShape)
-    """That of the last batch."""
-    stops: bool = False
-    """Asks the job to end. The island sits out the rounds until it has."""
-
-
-@dataclass(frozen=True, slots=True)
-class RoundBegins:
-    """A round of the pass `epoch` follows. The island may have no batch in it."""
-
-    epoch: int
+    follows_loader: bool = False
+    shuffle: Shuffle | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What an island tells the others when a round closes."""
+    """What an island tells the others when a round closes.
 
-    steering: Steering
+    Attributes:
+        weight: As in `Private`.
+        stops: Asks the job to end. The island sits out the rounds until it has.
+        first_epoch: Asks in the same way for `Roster.first_epoch`.
+    """
+
+    weight: float | None = None
     claim: Claim | None = None
     given_up: tuple[int, ...] = ()
+    stops: bool = False
+    first_epoch: int | None = None
 
 
 class SiteMethod(streamed.StreamMethod, Protocol):
@@ -90,6 +97,8 @@ class _Turn:
     given_up: list[int]
     is_outdated: bool
     """Whether the roster still has a content for data that the script draws anew."""
+    ends_pass: bool
+    parts: list[list[int]]
 
 
 class SiteBatches:
@@ -101,6 +110,12 @@ class SiteBatches:
         self._has_warned = False
         self._compared: set[tuple[Content, Content]] = set()
         self._targets = 0  # in this process's batches, since the method was last told
+        self._answer = Answer()
+
+    def answer(self, method: SiteMethod, **changes: Any) -> None:
+        """Changes fields of the island's answer, from the running round on."""
+        self._answer = replace(self._answer, **changes)
+        method.answer(self._answer)
 
     def iterate(
         self,
@@ -111,7 +126,7 @@ class SiteBatches:
         limits: sized.Limits,
         has_changed: Callable[[], bool] = bool,
         check_own: Callable[[Claim], None] = lambda site: None,
-    ) -> Iterator[Any]:
+    ) -> Iterator[Drawn | RoundBegins]:
         """Yields batches until a limit is reached, the job is stopped, or the island must leave.
         `has_changed` says whether the script has changed its data since the claim was made.
         `check_own` raises if the data is a site's that it differs from, in another form.
@@ -124,16 +139,22 @@ class SiteBatches:
         source.begin()
         # A joiner looks before it claims, and so leaves no site behind if it is refused.
         self._compare(method.ledger.roster, claim, check_own)
-        method.answer(Answer(steering=steering, claim=claim))
+        self.answer(method, weight=steering.options.weight, claim=claim, given_up=())
         self._compare(method.ledger.roster, claim, check_own)
+        reader = _roster_of(method.ledger).reader(self._session.peer_id)
+        # The shares that are assigned by now have the steps of this island's former batch.
+        is_resized = reader is not None and reader.plan.batch_size != claim.plan.batch_size
+        idle_until = (
+            method.running + 1 + method.ledger.lead if is_resized and steering.divides else 0
+        )
         claimed_at, looked_at = source.cursor.comebacks(), None
         while True:
             is_done = method.has_reached_limit()  # A trainer may set one in mid-run.
             if claimed_at != source.cursor.comebacks():
-                method.answer(Answer(steering=steering, claim=claim))
+                self.answer(method, claim=claim, given_up=())
                 claimed_at = source.cursor.comebacks()
             if not (
-                is_done or steering.stops or limits.reached(method.running, method.ledger.epoch)
+                is_done or self._answer.stops or limits.reached(method.running, method.ledger.epoch)
             ):
                 self._wait_for_sites(method, wait_s)
             turn = _Turn(*first_value(astuple(self._look(method, claim, wait_s)), gather))
@@ -143,10 +164,13 @@ class SiteBatches:
                     return
                 continue
             unknown = claim if turn.site is None or turn.is_outdated else None
-            method.answer(Answer(steering=steering, claim=unknown, given_up=tuple(turn.given_up)))
-            if steering.marks_rounds:
+            self.answer(method, claim=unknown, given_up=tuple(turn.given_up))
+            trains = turn.trains and method.running >= idle_until
+            if steering.is_trainers:
                 settled = method.round
-                yield RoundBegins(turn.epoch)
+                yield RoundBegins(
+                    epoch=turn.epoch, trains=trains, ends_pass=turn.ends_pass, parts=turn.parts
+                )
                 if any(gather(Topic.SHARE, method.round != settled)):
                     # The caller has waited for an op, which may have ended the pass. If that was a
                     # stream's last, the islands that have not waited are in this round already.
@@ -156,9 +180,9 @@ class SiteBatches:
                     continue
             if looked_at not in (None, turn.epoch) and not claim.is_redrawn and has_changed():
                 claim = replace(claim, content="", is_redrawn=True)
-                method.answer(Answer(steering=steering, claim=claim))
+                self.answer(method, claim=claim, given_up=())
             looked_at = turn.epoch
-            if turn.site is None or not turn.trains or steering.stops:
+            if not trains or self._answer.stops or turn.epoch < (self._answer.first_epoch or 0):
                 sized.end_round(method, is_whole=False)
             else:
                 batches = self._round_batches(method, source, claim, turn)
@@ -178,16 +202,16 @@ class SiteBatches:
         self,
         method: SiteMethod,
         source: sized.Source | streamed.StreamSource,
-        batches: Iterator[Any],
-    ) -> Iterator[Any]:
+        batches: Iterator[Drawn],
+    ) -> Iterator[Drawn]:
         """Tells the method once a round how many targets the island's batches have had."""
-        for at, batch in enumerate(batches):
-            self._targets += targets_of(batch)
+        for at, drawn in enumerate(batches):
+            self._targets += targets_of(drawn.batch)
             if not at:
                 counts, self._targets = source.cursor.gather(Topic.TARGETS, self._targets), 0
                 part = source.part if isinstance(source, sized.Source) else source.reader.part
                 method.count_targets(sum(counts) * part.count // len(counts))
-            yield batch
+            yield drawn
 
     def _look(self, method: SiteMethod, claim: Claim, wait_s: float) -> _Turn:
         ledger, peer = method.ledger, self._session.peer_id
@@ -196,7 +220,8 @@ class SiteBatches:
         is_known = reader is not None and reader.site == site
         is_known &= reader is not None and reader.plan == replace(claim.plan, seed=reader.plan.seed)
         shares = [one for one in (*ledger.shares, *ledger.ahead) if one.spans == method.share]
-        if not is_known:
+        is_ahead = method.running > method.round
+        if not is_known or ledgers.is_skipped(ledger):
             trains = False
         elif claim.streams:
             trains = _has_more(method, roster, site)
@@ -211,6 +236,8 @@ class SiteBatches:
             is_stopped=roster.last_round is not None and method.running >= roster.last_round,
             given_up=[at for at, away_s in self._away_s(roster).items() if away_s >= wait_s],
             is_outdated=is_known and claim.is_redrawn and bool(roster.sites[site].data.content),
+            ends_pass=ledgers.is_assigned(ledger, ahead=is_ahead),
+            parts=ledgers.parts_of(ledger, peer, ahead=is_ahead),
         )
 
     def _round_batches(
@@ -219,7 +246,7 @@ class SiteBatches:
         source: sized.Source | streamed.StreamSource,
         claim: Claim,
         turn: _Turn,
-    ) -> Iterator[Any]:
+    ) -> Iterator[Drawn]:
         assert turn.site is not None
         roster = _roster_of(method.ledger)
         first, own = roster.sites[0].data, roster.sites[turn.site].data
@@ -237,9 +264,8 @@ class SiteBatches:
         spans = ledgers.shifted(method.share, -roster.positions_of(turn.site)[0])
         share = AgreedShare(spans=spans, epoch=turn.epoch, leaving=False, steps=turn.steps)
         grown = 0 if turn.steps or method.ledger.plan is None else method.ledger.plan.grown
-        return sized.round_batches(
-            source, share, replace(claim.plan, seed=own.plan.seed, grown=grown)
-        )
+        plan = replace(claim.plan, seed=own.plan.seed, shuffle=own.plan.shuffle, grown=grown)
+        return sized.round_batches(source, share, plan)
 
     def _away_s(self, roster: Roster) -> dict[int, float]:
         """Returns for how long this process has known each missing site to be away."""

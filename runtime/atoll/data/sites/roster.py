@@ -71,6 +71,9 @@ class Roster:
     """The steps that the job had taken before its samples were counted."""
     last_round: int | None = None
     """The number of rounds after which the job ends, once a member has asked it to."""
+    first_epoch: int | None = None
+    """Set once a trainer has chosen its pass, as by leaving one early. The job skips those before,
+    and its passes then have other steps than its plan, as they have alone."""
 
     def reader(self, peer: bytes) -> Reader | None:
         return next((reader for reader in self.readers if reader.peer == peer), None)
@@ -203,7 +206,10 @@ def to_json(roster: Roster) -> dict[str, Any]:
     """Encodes a roster as a JSON value."""
     readers = [[one.peer.hex(), one.site, one.plan.to_json()] for one in roster.readers]
     sites = [{"data": claim_to_json(one.data), "counts": one.counts} for one in roster.sites]
-    return {**asdict(replace(roster, sites=(), readers=())), "sites": sites, "readers": readers}
+    fields = asdict(replace(roster, sites=(), readers=()))
+    if roster.first_epoch is None:
+        del fields["first_epoch"]
+    return fields | {"sites": sites, "readers": readers}
 
 
 def from_json(value: Mapping[str, Any]) -> Roster:

@@ -20,6 +20,7 @@ from typing import Any
 from atoll.control.membership.steering import Orders
 from atoll.control.monitoring import stored_rounds as history
 from atoll.control.monitoring.loss_curve import Curve
+from atoll.control.monitoring.stored_rounds import Rollback
 from atoll.errors import CheckpointError
 from atoll.storage.checkpoint import cadence, catalog, marks, parts, rollbacks, room
 from atoll.storage.checkpoint.checkpointer import Checkpointer, ReportEvent, error_text
@@ -29,7 +30,6 @@ from atoll.storage.checkpoint.metrics import CheckpointMetrics
 from atoll.storage.checkpoint.own_store import OwnStore
 from atoll.storage.checkpoint.part_store import PartStore
 from atoll.storage.checkpoint.read import listed
-from atoll.storage.checkpoint.rollbacks import Rollback
 from atoll.storage.checkpoint.write import Origin
 from atoll.system.config import SessionSettings
 from atoll.system.config_values import compress_mode

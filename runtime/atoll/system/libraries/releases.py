@@ -78,7 +78,7 @@ TRANSFORMERS = Library(
     },
     uses="_tr_loss _init_training_state _initial_global_step _initial_num_input_tokens_seen "
     "_is_accelerate_prepared _weight_conversions _commit_hash _metrics _total_train_tokens "
-    "_hf_peft_config_loaded",
+    "_hf_peft_config_loaded _finalize_training",
 )
 ACCELERATE = Library(
     name="accelerate",
@@ -114,17 +114,17 @@ LIGHTNING = Library(
         "trainer.connectors.logger_connector.logger_connector:_LoggerConnector": "_first_loop_iter "
         "_callback_metrics",
         "loops.fetchers": "_DataFetcher",
-        "loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher",
+        "loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher _can_stop_early _skip_backward",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped "
         "_num_ready_batches_reached _should_check_val_epoch _should_check_val_fx "
-        "_accumulated_batches_reached",
+        "_accumulated_batches_reached _get_monitor_value",
         "loops.optimization.automatic:_AutomaticOptimization": "_make_zero_grad_fn",
         "core.module:LightningModule": "_current_fx_name",
         "callbacks.model_checkpoint:ModelCheckpoint": "_every_n_train_steps _remove_checkpoint "
         "_last_checkpoint_saved _last_global_step_saved _should_skip_saving_checkpoint",
     },
     uses="_defer_save_until_validation _latest_update_step _average_model _swa_scheduler "
-    "_train_progress_bar _computed _defaults _forward_cache _update_count",
+    "_train_progress_bar _computed _defaults _forward_cache _reductions _update_count",
 )
 DEEPSPEED = Library(
     name="deepspeed",

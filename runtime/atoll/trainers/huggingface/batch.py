@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import torch
     from transformers import Trainer
 
-    from atoll.trainers.rounds import TrainerRounds
+    from atoll.trainers.loop.job_loop import JobLoop
 
 _COMPARING = ("KTOTrainer", "BCOTrainer", "EmbeddingTrainer", "RerankerTrainer")
 """The trainers of TRL and ms-swift whose loss for a sample depends on the others in its batch."""
@@ -37,17 +37,17 @@ class StepBatches:
     def __init__(
         self,
         trainer: Trainer,
-        rounds: TrainerRounds,
+        loop: JobLoop,
         overrides: Overrides,
-        loop_frame: Callable[[], FrameType],
+        frame: Callable[[], FrameType],
     ) -> None:
-        self._trainer, self._rounds, self._loop_frame = trainer, rounds, loop_frame
+        self._trainer, self._loop, self._frame = trainer, loop, frame
         self._meanwhile = overrides.enter_context(Overrides())
         self.targets: torch.Tensor | int | None = None
         """The tokens that the last step's loss is a mean over, if the Trainer has counted them."""
-        if rounds.feeds:
+        if loop.feeds:
             overrides.wrap(trainer, "get_batch_samples", self._batches)
-        if rounds.divides and any(map(_acts_before_steps, trainer.callback_handler.callbacks)):
+        if loop.divides and any(map(_acts_before_steps, trainer.callback_handler.callbacks)):
             overrides.wrap(trainer.callback_handler, "on_step_begin", self._on_step_begin)
 
     def after_step(self) -> None:
@@ -58,20 +58,24 @@ class StepBatches:
         self, get: Callable[..., Any], batches: Iterator[Any], count: int, *more: Any
     ) -> Any:
         first = [*itertools.islice(batches, 1)]  # The job says with it how many follow.
-        if first and (own := self._rounds.own_step) is not None:
-            count = own.accumulate
-            for name, value in {"gradient_accumulation_steps": count, **own.arguments}.items():
+        if first and (own := self._loop.last_step).batches is not None:
+            count, changes = own.batches, dict(own.arguments)
+            # The newer loop ends a short step by itself, as it does alone.
+            is_short = own.scale == 1 and count < self._trainer.args.gradient_accumulation_steps
+            if not (is_short and self._frame().f_code.co_name == "_run_epoch"):
+                changes["gradient_accumulation_steps"] = count
+            for name, value in changes.items():
                 self._meanwhile.set(self._trainer.args, name, value)
-            frames.set_part(self._loop_frame(), "step", -1)  # The loop divides it by that count.
+            frames.set_part(self._frame(), "step", -1)  # The loop divides it by that count.
         samples, self.targets = get(itertools.chain(first, batches), count, *more)
         return samples, self.targets
 
     def _on_step_begin(self, call: Callable[..., Any], *args: Any) -> Any:
         """The islands take one step together, so what a callback draws for it is the same."""
-        draws = self._rounds.session.draws
+        draws = self._loop.session.draws
         with contextlib.ExitStack() as stack:
             stack.callback(draws.enter)
-            draws.leave(f"step {self._rounds.steps_done}")
+            draws.leave(f"step {self._loop.now.steps}")
             return call(*args)
 
 

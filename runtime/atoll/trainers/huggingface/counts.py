@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from atoll.trainers.counting import JobCounts, OwnStep, width_of
+from atoll.trainers.state.attributes import is_of_script
 from atoll.trainers.state.kept_state import Part
 
 if TYPE_CHECKING:
     from transformers import Trainer
 
     from atoll.control.progress.counts import Counted
-    from atoll.trainers.rounds import TrainerRounds
+    from atoll.trainers.loop.job_loop import JobLoop
 
 _TRL_TOKENS = "_total_train_tokens"
 
@@ -26,17 +27,20 @@ _TRL_TOKENS = "_total_train_tokens"
 class TrainerCounts:
     """Serves one training. `on_amended` gets the first entry of the log that it has changed."""
 
-    def __init__(
-        self, trainer: Trainer, rounds: TrainerRounds, on_amended: Callable[[int], None]
-    ) -> None:
-        self._trainer, self._rounds, self._on_amended = trainer, rounds, on_amended
-        self._counts, self._turn = JobCounts(), -1
+    def __init__(self, trainer: Trainer, loop: JobLoop, on_amended: Callable[[int], None]) -> None:
+        self._trainer, self._loop, self._on_amended = trainer, loop, on_amended
+        self._counts, self._share = JobCounts(), -1
         self._before: dict[str, float] = {}
         self._loss_before: torch.Tensor | None = None
         self.part = Part(lambda: {"state": json.dumps(self._counts.state())}, self._load)
 
     def report(self) -> Counted | None:
         return self._counts.report()
+
+    @property
+    def is_estimate(self) -> bool:
+        """Whether the loss since the last log lacks other islands' parts."""
+        return bool(self._counts.open) and not self._loop.round.is_alone
 
     def before_step(self) -> None:
         self._before, self._loss_before = self._sums(), self._trainer._tr_loss.clone()
@@ -46,7 +50,7 @@ class TrainerCounts:
 
     def after_step(self, targets: torch.Tensor | int | None) -> None:
         """`targets` are the tokens that the step's loss is a mean over, if the Trainer knows."""
-        trainer, rounds, method = self._trainer, self._rounds, self._rounds.method
+        trainer, round_, own = self._trainer, self._loop.round, self._loop.last_step
         if self._loss_before is None:
             return
         processes, now = trainer.args.world_size, self._sums()
@@ -56,15 +60,15 @@ class TrainerCounts:
         is_gathered = getattr(trainer.args, "average_tokens_across_devices", False)
         added = {name: value - self._before[name] for name, value in now.items()}
         step = OwnStep(
-            round=method.running,
-            width=width_of(method.sync_every * rounds.stride),
+            round=round_.number,
+            width=width_of(round_.steps),
             added=added | {"flos": added["flos"] + flos * processes},
-            scale=rounds.batch_scale,
+            scale=own.scale,
             loss=loss,
-            weight=tokens * (1 if is_gathered else processes) or rounds.step_shape.samples or 1,
+            weight=tokens * (1 if is_gathered else processes) or own.samples or 1,
         )
-        self._counts.add(step, begins_share=self._turn != method.rounds.turn)
-        self._turn, self._loss_before, trainer.current_flos = method.rounds.turn, None, 0
+        self._counts.add(step, begins_share=self._share != round_.share)
+        self._share, self._loss_before, trainer.current_flos = round_.share, None, 0
 
     def after_log(self) -> None:
         """Call it when the Trainer has logged its loss."""
@@ -76,9 +80,8 @@ class TrainerCounts:
         trainer, state, own = self._trainer, self._trainer.state, self._counts
         if own.before is None or self._loss_before is not None:
             return
-        controller = self._rounds.method.rounds.controller
-        counts = controller.progress_state.counts
-        for at, (loss, steps) in own.settle(counts, controller.round).items():
+        counts = self._loop.job_counts
+        for at, (loss, steps) in own.settle(counts, self._loop.round.closed).items():
             if "loss" in (entry := state.log_history[at] if at < len(state.log_history) else {}):
                 trainer._total_loss_scalar += loss - entry["loss"] * steps
                 entry["loss"] = loss / steps
@@ -90,9 +93,9 @@ class TrainerCounts:
             setattr(trainer, _TRL_TOKENS, round(sums.get("trained tokens", 0)))
 
     def _load(self, values: dict[str, Any]) -> None:
-        method = self._rounds.method
-        self._counts.load(json.loads(values["state"]), method.running)
-        self._turn, self._loss_before = method.rounds.turn, None
+        round_ = self._loop.round
+        self._counts.load(json.loads(values["state"]), round_.number)
+        self._share, self._loss_before = round_.share, None
 
     def _sums(self) -> dict[str, float]:
         trainer, state = self._trainer, self._trainer.state
@@ -104,6 +107,17 @@ class TrainerCounts:
         trainer = self._trainer
         parts = (torch.as_tensor(one, device=trainer.args.device).double().mean() for one in values)
         return [*trainer.accelerator.reduce(torch.stack([*parts]), "mean").tolist()]
+
+
+def decides_by_log(callback: object) -> bool:
+    """Returns whether a callback of the script's reads the log, and can stop the training. A log
+    then waits for the job's loss. If this misses one, its stop gets a warning."""
+    members = (
+        own for kind in type(callback).__mro__ if is_of_script(kind) for own in vars(kind).items()
+    )
+    codes = {name: own.__code__ for name, own in members if hasattr(own, "__code__")}
+    names = {*codes, *(name for code in codes.values() for name in code.co_names)}
+    return "should_training_stop" in names and not names.isdisjoint(("on_log", "log_history"))
 
 
 def _last_with_loss(log: list[dict[str, Any]]) -> int:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_callback import ExportableState
 
+from atoll.trainers.huggingface.checkpoints import POSITION_FILE, mark_incomplete, state_in
 from atoll.trainers.loaders import gathered
 from atoll.trainers.state import attributes, final_model
 from atoll.trainers.state.attributes import NAME_IT, is_of_script
@@ -24,11 +25,7 @@ if TYPE_CHECKING:
     import torch
     from transformers import Trainer, TrainerCallback
 
-    from atoll.trainers.rounds import TrainerRounds
-
-POSITION_FILE = "atoll.json"
-_STATE_FILE = "trainer_state.json"
-"""The Trainer writes it last."""
+    from atoll.trainers.loop.job_loop import JobLoop
 
 _LOSS_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
 _COUNTERS = (*_LOSS_COUNTERS, "current_flos", "_total_train_tokens")
@@ -41,13 +38,11 @@ _EXPORT = "derive it from transformers.trainer_callback.ExportableState, and ret
 
 
 class TrainerParts:
-    """Adds a Trainer's parts to `rounds.kept`, and looks after its best checkpoint."""
+    """Adds a Trainer's parts to `loop.kept`, and looks after its best checkpoint."""
 
-    def __init__(
-        self, trainer: Trainer, rounds: TrainerRounds, kept: KeptState, own: object
-    ) -> None:
+    def __init__(self, trainer: Trainer, loop: JobLoop, kept: KeptState, own: object) -> None:
         """`own` is atoll's callback."""
-        self._trainer, self._rounds, self._kept = trainer, rounds, kept
+        self._trainer, self._loop, self._kept = trainer, loop, kept
         self._lines: list[bytes] = []  # of the log, as JSON
         self._stand_in: tuple[int, float | None] | None = None
         """The job's best step if it is not on this disk, and the metric of the best that is."""
@@ -135,7 +130,7 @@ class TrainerParts:
         is_other = wanted == values["step"] and not _is_close(own.get(wanted, 0), values["metric"])
         if is_other and not self._kept.is_own and self._kept.is_of_site:
             own.pop(wanted, None)  # It is of another run, or of undone steps.
-        last = wanted if self._kept.is_of_site else self._rounds.steps_done
+        last = wanted if self._kept.is_of_site else self._loop.now.steps
         step = max((one for one in own if one <= last), default=None)
         state.best_model_checkpoint = step and str(self._folder(step))
         state.best_metric, state.best_global_step = values["metric"], values["step"]
@@ -148,7 +143,7 @@ class TrainerParts:
         """Returns the metric of each complete checkpoint that was the best when it was saved."""
         bests = {}
         for file in Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{POSITION_FILE}"):
-            state = _state_in(file.parent)
+            state = state_in(file.parent)
             if state and Path(state["best_model_checkpoint"] or "").name == file.parent.name:
                 bests[state["global_step"]] = state["best_metric"]
         return bests
@@ -161,7 +156,7 @@ class TrainerParts:
         is_best = step == state.global_step
         may_delete = args.should_save and args.save_total_limit
         if may_delete and is_best and before and Path(before) != folder:
-            self._former.add(before, self._rounds.method.round)
+            self._former.add(before, self._loop.round.closed)
         if self._stand_in and not is_best:  # It would take any folder of that step.
             state.best_global_step = None
         try:
@@ -172,33 +167,31 @@ class TrainerParts:
             state.best_model_checkpoint, self._stand_in = str(folder), None
 
     def begin(self) -> None:
-        self._former = FormerBests(self._rounds.session)
+        self._former = FormerBests(self._loop.session)
 
     def end(self, model: torch.nn.Module) -> None:
         """Leaves the job. An island that was away when the best checkpoint was saved gets its
         weights from another."""
-        trainer, rounds, state = self._trainer, self._rounds, self._trainer.state
+        trainer, loop, state = self._trainer, self._loop, self._trainer.state
         args, has_best = trainer.args, state.best_model_checkpoint is not None
         metric = self._stand_in[1] if self._stand_in else state.best_metric
-        sign, is_leaving = -1 if args.greater_is_better else 1, rounds.session.leaving
+        sign, is_leaving = -1 if args.greater_is_better else 1, loop.session.leaving
         loss = sign * metric if has_best and metric is not None else math.inf
         if args.load_best_model_at_end:  # The trainer has loaded it before it calls this.
-            self._take_best(sign * rounds.end(model, keeps_model=has_best, loss=loss))
+            self._take_best(sign * loop.end(model, keeps_model=has_best, loss=loss))
         else:
-            rounds.stop()
-            chooses = args.metric_for_best_model and rounds.can_compare
-            if chooses and final_model.on_any(rounds.session, bool(self._stand_in)):
-                last = rounds.copy_of(model)
+            loop.stop()
+            chooses = args.metric_for_best_model and loop.can_compare
+            if chooses and final_model.on_any(loop.session, bool(self._stand_in)):
+                last = loop.copy_of(model)
                 if has_best:
                     trainer._load_best_model()
-                best, loss = final_model.best_of_islands(
-                    rounds.session, rounds.copy_of(model), loss
-                )
+                best, loss = final_model.best_of_islands(loop.session, loop.copy_of(model), loss)
                 final_model.write(best)
-                with rounds.session.working("saving"):
+                with loop.session.working("saving"):
                     self._take_best(sign * loss)
                 final_model.write(last)
-            rounds.end(model)
+            loop.end(model)
         if self._stand_in and not is_leaving:
             self._kept.warn(
                 f"the job's best checkpoint, of step {self._stand_in[0]}, is on no disk of the "
@@ -219,36 +212,6 @@ class TrainerParts:
 
     def _folder(self, step: int) -> Path:
         return Path(self._trainer.args.output_dir, f"checkpoint-{step}")
-
-
-def mark_incomplete(folder: Path) -> None:
-    """Call it before a checkpoint is written, perhaps over one of undone steps."""
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / POSITION_FILE).touch()
-    (folder / _STATE_FILE).unlink(missing_ok=True)
-
-
-def complete_checkpoint(given: Any, output_dir: str) -> Any:
-    """Returns the `resume_from_checkpoint` to use. A kill may have cut the newest one short, and
-    the one before it then takes its place."""
-    if not given:
-        return given
-    folders = (Path(output_dir) if given is True else Path(given).parent).glob("checkpoint-*")
-    steps = {int(s): one for one in folders if (s := one.name.rpartition("-")[2]).isdecimal()}
-    newest = [steps[step] for step in sorted(steps, reverse=True)]
-    folder = next(iter(newest), None) if given is True else Path(given)
-    if folder not in newest or _state_in(folder):
-        return given
-    if not (folder / POSITION_FILE).exists() and any(folder.iterdir()):  # Somebody else's.
-        return given
-    return next((str(one) for one in newest[newest.index(folder) :] if _state_in(one)), None)
-
-
-def _state_in(folder: Path) -> Values | None:
-    try:
-        return dict(json.loads((folder / _STATE_FILE).read_text()))
-    except (OSError, ValueError):
-        return None
 
 
 def _is_close(metric: float, other: float | None) -> bool:

@@ -2,8 +2,8 @@
 
     trainer = Trainer(max_epochs=3, callbacks=[AtollCallback()])
 
-The callback replaces the fit loop's data fetcher. Lightning expects to know an epoch's last batch
-beforehand, but a lost island can lengthen a pass. The fetcher therefore ends each epoch itself.
+The callback joins the job, counts the steps, and ends the round before a validation or a save.
+`epochs` gives Lightning the job's batches, and `logged` the job's metrics.
 
 Thread: the user's.
 """
@@ -11,9 +11,8 @@ Thread: the user's.
 from __future__ import annotations
 
 import logging
-import math
 import signal
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,23 +20,28 @@ import torch
 
 from atoll.data.ranks import DataRank
 from atoll.errors import MisuseError
+from atoll.model.optimizers import stepped_by
 from atoll.restoring.schedules import counts_steps
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.callback_work import count_as_work
-from atoll.trainers.lightning.batch import StepBatches
-from atoll.trainers.lightning.classes import Callback, DataFetcher, classes
+from atoll.trainers.lightning.classes import Callback, classes
+from atoll.trainers.lightning.epochs import Epochs, set_step
+from atoll.trainers.lightning.logged import Logged
 from atoll.trainers.lightning.state import TrainerParts
-from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenizer, reseed
-from atoll.trainers.rounds import Divide, TrainerRounds
+from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenizer
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice, Divide, Start, Training
+from atoll.trainers.loop.schedules import ForeignSchedule, Schedule
+from atoll.trainers.state import final_model
 from atoll.trainers.state.attributes import is_of_script
 from atoll.trainers.state.kept_state import KeptState, Part, Values
-from atoll.trainers.state.schedules import ForeignSchedule
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
     from atoll.data.sites.private import Private
     from atoll.methods.method import Method
+    from atoll.trainers.loop.records import Restored
 
 logger = logging.getLogger(__name__)
 
@@ -75,158 +79,64 @@ class AtollCallback(Callback):
             settings: Passed to `atoll.join`.
             options: Passed to the method, for example `sync_every`.
         """
-        self.rounds = TrainerRounds(
-            method,
-            rounds=rounds,
-            private=private,
-            divide=divide,
-            settings=settings,
-            options=options,
-        )
+        choice = Choice(method, rounds, private, divide, settings, options)
+        self.rounds = JobLoop(choice)
         """Gives access to the job's `method` and `session` during training."""
         self._validation = validation
-        self._losses: list[torch.Tensor] = []
-        self._overrides = Overrides()
-        self._trainer: Any = None
-        self._foreign: dict[int, ForeignSchedule] = {}
+        self._fit: _Fit | None = None
         self._resumed: Mapping[str, Any] | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_fit": None}
+
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._foreign = {}
-        self._trainable = [one for one in pl_module.parameters() if one.requires_grad]
-        self.rounds.note_schedules(
-            self._schedule_of(trainer, one) for one in trainer.lr_scheduler_configs
-        )
-        for name in _averaging(trainer):
-            # It must come later, because it replaces the job's last model.
-            trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
-            logger.warning(
-                "%s averages this island's own weights, so each island ends with another average. "
-                "atoll export gives the last weights; save the average with the trainer",
-                name,
-            )
-        if self._resumed:
-            self._overrides.wrap(trainer.fit_loop, "run", partial(_run_resumed, trainer.fit_loop))
+        self._fit = _Fit(self, trainer, is_resumed=bool(self._resumed))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        _check(trainer)
-        rounds, configs = self.rounds, trainer.lr_scheduler_configs
-        if not pl_module.automatic_optimization:  # The module steps them when it likes.
-            configs = [config for config in configs if not counts_steps(config.scheduler)]
-        # Lightning's handler would end the island in the middle of a round.
-        if trainer._signal_connector._original_handlers.get(signal.SIGTERM) is signal.SIG_DFL:
-            trainer._signal_connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
         resumed, self._resumed = self._resumed, None
-        note_tokenizer(pl_module, pl_module, trainer.datamodule, trainer.train_dataloader)
-        kept = KeptState(resumed and resumed.get("trainer"))
-        kept.parts["loop"] = Part(self._read_place, self._load_place)
-        self._parts = TrainerParts(trainer, rounds, kept, self)
-        self._phase, self._first_step = "between", 0
-        self._outputs: Any = {}
-        self._counted = [one for one in configs if one.interval != "step"]
-        rounds.begin(
-            pl_module,
-            getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0]),
-            steps=trainer.estimated_stepping_batches,
-            epochs=max(0, trainer.max_epochs or 0) or None,
-            max_steps=max(0, trainer.max_steps) or None,
-            data=_data_of(trainer),
-            resumed=resumed or ({"position": trainer.global_step} if trainer.global_step else None),
-            schedules=[self._schedule_of(trainer, config) for config in configs],
-            state=kept,
-            may_train=self._trainable,
-            in_use=lambda: [config.scheduler for config in trainer.lr_scheduler_configs],
-        )
-        self._trainer, self._is_between_steps, self._validated_at = trainer, True, -1
-        count_as_work(rounds.session, [*trainer.callbacks, pl_module])
-        for saver in self._parts.savers:
-            saver.begin(self._overrides)
-        kept.restore(only=self._parts.declared.__contains__)
-        epoch = kept.peek("loop").get("place", (None, rounds.epoch))[1]
-        if rounds.feeds:
-            self._feed(epoch)
-        else:
-            seed = rounds.seed(gathered(torch.initial_seed())[0])
-            for loader in self._trainer.fit_loop._combined_loader.flattened:
-                reseed(loader, seed)
-            iter(self._trainer.fit_loop._data_fetcher)  # Workers have drawn by the old seed.
-        batches = rounds.steps_done * trainer.accumulate_grad_batches
-        epoch = epoch if rounds.feeds else int(batches // trainer.num_training_batches)
-        for config in configs:
-            if config.interval == "step":
-                rounds.catch_up(self._schedule_of(trainer, config), rate=1 / config.frequency)
-            else:
-                rounds.move(config.scheduler, epoch, rate=1 / config.frequency)
-        self._overrides.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
-        self._overrides.wrap(trainer, "save_checkpoint", self._save)
-        self._overrides.wrap(trainer.fit_loop, "on_advance_end", self._end_epoch)
-        if self._foreign:
-            self._overrides.wrap(pl_module, "lr_scheduler_step", self._step_schedule)
-        self._show_progress()
-        if not (rounds.feeds and rounds.is_behind):
-            self._stop_if_over()
-        elif 0 < trainer.max_steps <= self._steps:  # Lightning must enter its loop once more.
-            _set_step(trainer.fit_loop.epoch_loop, trainer.max_steps - 1)
+        if self._fit is not None:
+            self._fit.begin(resumed)
 
     def on_train_batch_start(self, *_: Any) -> None:
-        if not self.rounds.feeds:
-            self.rounds.restore()
-        self._is_between_steps = False
+        if self._fit is not None and self.rounds.is_training:
+            self._fit.before_batch()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any
     ) -> None:
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
-        if isinstance(loss, torch.Tensor):
-            self._losses.append(loss.detach().clone())
-        if trainer.global_step == self._steps:  # still accumulating gradients
-            return
-        self._is_between_steps, self._phase, self._outputs = True, "step", outputs
-        if self.rounds.feeds:
-            self._batches.after_step()
-        self.rounds.step(self._loss(pl_module.automatic_optimization))
-        for saver in trainer.checkpoint_callbacks if self.rounds.has_left_in_round else ():
-            if hasattr(saver, "_should_skip_saving_checkpoint"):
-                self._overrides.set(saver, "_should_skip_saving_checkpoint", lambda _: True)
-        self._show_progress()
-        if any(saver.is_due(self._steps) for saver in self._parts.savers):
-            self.rounds.kept.mark()  # It ends the round in the middle of its hook.
-        self._phase, self._outputs = "validation", {}
-        if not self.rounds.feeds:
-            self._stop_if_over()
+        if self._fit is not None and self.rounds.is_training:
+            self._fit.after_batch(outputs)
 
     def on_validation_batch_end(self, *args: Any, **kwargs: Any) -> None:
         if self.rounds.is_training:
             self.rounds.session.report()  # A sign of life for the watchdog.
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        loss = trainer.callback_metrics.get(self._validation)
-        if loss is not None and self.rounds.is_training:
+        loss = trainer.callback_metrics.get(self._validation) if self.rounds.is_training else None
+        if loss is not None:
             self.rounds.report_validation(float(loss))
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.rounds.stop()
-        self.rounds.restore()
-        self._show_progress()
-        for saver in self._parts.savers:
-            saver.fetch_best()
-        self._overrides.close()
-        self.rounds.end(pl_module)
-        for saver in self._parts.savers:
-            saver.end()
+        if self._fit is not None:
+            self._fit.end()
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        self._overrides.close()
+        if self._fit is not None:
+            self._fit.overrides.close()
         self.rounds.end(pl_module, exception)
 
     def state_dict(self) -> dict[str, Any]:
         """Only the first process's state is saved, so several save just the job's position."""
-        if not self._trainer:
+        if self._fit is None or not self._fit.has_begun:
             return {}
-        own = self.rounds.kept.for_checkpoint() if self.rounds.is_training else {}
-        return self.rounds.state(tensors=self._trainer.world_size == 1) | {"trainer": own}
+        loop, trainer = self.rounds, self._fit.trainer
+        if not loop.is_training and trainer.global_step > loop.now.steps:
+            return {}  # Lightning has gone on by itself, as for SWA's statistics.
+        own = loop.kept.for_checkpoint() if loop.is_training else {}
+        is_whole = trainer.world_size == 1 and not loop.is_edited
+        return loop.state(tensors=is_whole) | {"trainer": own}
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -236,256 +146,346 @@ class AtollCallback(Callback):
             state = {"position": state, "trainer": state.get("trainer")}
         self._resumed = state if trainer.state.fn == "fit" else None
 
-    # --- the job's passes as Lightning's epochs ---------------------------------------------------
 
-    def _feed(self, epoch: int) -> None:
-        trainer, loop = self._trainer, self._trainer.fit_loop
-        batches = loop.epoch_loop.batch_progress
-        loop.on_iteration_done()  # The ledger says where to resume.
-        for one in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
-            one.restarting = False
-            one.reset_restart_stage()
-        batches.reset_on_run()
-        _set_counts(loop.epoch_progress, epoch, epoch)
-        loop._data_fetcher.teardown()
-        loop._data_fetcher = _Fetcher(self._epoch_batches)  # The next `fit` makes its own.
-        self._overrides.set(loop, "max_batches", loop.max_batches)
-        self._overrides.set(
-            loop.epoch_loop, "_num_ready_batches_reached", lambda: batches.is_last_batch
-        )
-        self._batches = StepBatches(
-            trainer, self.rounds, self._overrides, lambda: self._validated_at
-        )
-        roster, accumulate = self.rounds.method.ledger.roster, trainer.accumulate_grad_batches
-        pass_steps = roster.pass_steps if roster else 0
-        self._is_as_alone = 0 <= pass_steps * accumulate - loop.max_batches < accumulate
-        self._is_as_alone &= self.rounds.divides
-        self._count_batches(0)
-        part = trainer.val_check_interval
-        is_kept = self._is_as_alone and part != 1
-        if isinstance(part, float) and trainer.val_check_batch and not is_kept:
-            steps = math.ceil(part * pass_steps) if roster and part < 1 else math.inf
-            self._overrides.set(trainer, "val_check_batch", steps * accumulate)
+class _Fit:
+    """One call of `fit`."""
 
-    def _epoch_batches(self) -> Iterator[Any]:
-        trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
-        self._first_step, self._phase, self._has_ended = self._steps, "between", False
-        if rounds.epoch <= trainer.current_epoch or rounds.is_behind:
-            for batch in rounds.batches(tells_data=False, resume=self._resume):
-                self._batches.before_batch()
-                yield batch
-                self._phase = "between"
-        if self._has_ended:
+    def __init__(self, callback: AtollCallback, trainer: Trainer, *, is_resumed: bool) -> None:
+        self._callback, self._loop, self.trainer = callback, callback.rounds, trainer
+        self._module, self.overrides, self.has_begun = trainer.lightning_module, Overrides(), False
+        self._foreign: dict[int, ForeignSchedule] = {}
+        self._losses: list[torch.Tensor] = []
+        self._outputs: Any = {}
+        self._is_between_steps, self._stepped_at = True, 0
+        is_thawed = self._has("BaseFinetuning")  # It has frozen some before this hook.
+        self._may_train = [p for p in self._module.parameters() if p.requires_grad or is_thawed]
+        self._loop.schedules.note(own.schedule for own in self._schedules())
+        if is_resumed:
+            self.overrides.wrap(trainer.fit_loop, "run", partial(_run_resumed, trainer.fit_loop))
+
+    def begin(self, stored: Mapping[str, Any] | None) -> None:
+        trainer, module, loop, fit = self.trainer, self._module, self._loop, self.trainer.fit_loop
+        _check(trainer)
+        # Lightning's handler would end the island in the middle of a round.
+        if trainer._signal_connector._original_handlers.get(signal.SIGTERM) is signal.SIG_DFL:
+            trainer._signal_connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
+        note_tokenizer(module, module, trainer.datamodule, trainer.train_dataloader)
+        kept = KeptState(stored and stored.get("trainer"))
+        self._parts = TrainerParts(trainer, loop, kept, self._callback)
+        self._epochs, self._logged = Epochs(trainer, loop, self.overrides), Logged(trainer, loop)
+        kept.parts["logged"] = self._logged.part
+        optimizer = getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0])
+        training = Training(
+            model=module,
+            optimizer=optimizer,
+            steps=trainer.estimated_stepping_batches,
+            epochs=max(0, trainer.max_epochs or 0) or None,
+            max_steps=max(0, trainer.max_steps) or None,
+            data=_data_of(trainer),
+            start=_start_of(trainer, stored),
+            schedules=self._schedules,
+            kept=kept,
+            place=Part(self._read_place, self._load_place),
+            may_train=[*self._may_train, *self._optimized(optimizer)],
+            counted=self._logged.counted,
+        )
+        loop.begin(training)
+        self.has_begun = True
+        count_as_work(loop.session, [*trainer.callbacks, module])
+        for saver in self._parts.savers:
+            saver.begin(self.overrides)
+        kept.restore(only=self._parts.declared.__contains__)
+        self._take_place(kept.peek("loop").get("place"))
+        wrap = self.overrides.wrap
+        wrap(fit.epoch_loop.val_loop, "run", self._validate)
+        wrap(trainer, "save_checkpoint", self._save)
+        wrap(fit, "on_advance_end", self._end_epoch)
+        wrap(fit, "on_run_end", self._end_run)
+        wrap(fit.epoch_loop, "_get_monitor_value", self._read_monitored)
+        for callback in self._deciders():
+            for hook in ("on_train_epoch_end", "on_validation_end"):
+                wrap(callback, hook, partial(self._decide, callback.monitor))
+        if self._has("WeightAveraging") or self._has("StochasticWeightAveraging"):
+            logger.warning("atoll export gives the last weights; save the average with the trainer")
+
+    def _take_place(self, place: Any) -> None:
+        """Lightning resumes by itself, unless the job is somewhere else."""
+        trainer, loop, epochs, now = self.trainer, self._loop, self._epochs, self._loop.now
+        epoch, is_moved = trainer.current_epoch, loop.is_behind or now.steps != trainer.global_step
+        is_own = loop.kept.is_own and place and place[2] == now.steps
+        if is_moved and (loop.feeds or is_own):
+            epochs.put_at(epoch := place[1] if place else now.epoch, now)
+        elif is_moved:
+            epoch = int(now.steps * trainer.accumulate_grad_batches // trainer.num_training_batches)
+        if loop.feeds:
+            epochs.feed(self._resume, self._hand_over)
+        else:
+            seed, fit = gathered(torch.initial_seed())[0], trainer.fit_loop
+            if sum(loop.reseed(loader, seed) for loader in fit._combined_loader.flattened):
+                iter(fit._data_fetcher)  # Workers have drawn by the old seed.
+            if is_moved and is_own:
+                reopen = partial(epochs.reopen, self._resume)
+                self.overrides.wrap(fit.epoch_loop, "on_run_start", reopen)
+        loop.enter(epoch)
+        epochs.show(now)
+        if not (loop.feeds and loop.is_behind):
+            epochs.stop_if_over(now, is_in_epoch=not is_moved)
+        elif 0 < trainer.max_steps <= now.steps:  # Lightning must enter its loop once more.
+            set_step(trainer.fit_loop.epoch_loop, trainer.max_steps - 1)
+
+    # --- a step -----------------------------------------------------------------------------------
+
+    def before_batch(self) -> None:
+        if self._is_between_steps and not self._loop.feeds:
+            self._loop.restore()
+            self._loop.before_step()
+        self._is_between_steps, self._stepped_at = False, self.trainer.global_step
+        self._logged.before_batch()
+
+    def after_batch(self, outputs: Any) -> None:
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(loss, torch.Tensor):
+            self._losses.append(loss.detach().clone())
+        if self.trainer.global_step == self._stepped_at:  # still accumulating gradients
             return
-        self._is_between_steps = loop.batch_progress.is_last_batch = True
-        self._show_progress()
-        loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-        # With more islands an epoch may be shorter than an interval that is given in batches.
-        is_due = bool(trainer.check_val_every_n_epoch) and self._validated_at <= self._first_step
-        is_due &= isinstance(trainer.val_check_interval, int)
-        is_due |= isinstance(trainer.val_check_interval, float)
-        is_due &= not self._is_as_alone or trainer.val_check_batch == math.inf
-        if is_due and loop._should_check_val_epoch() and self._validated_at != self._steps:
-            trainer.validating = True
-            loop.val_loop.run()
-            trainer.training = True
-        self._count_batches(0)
-        self._stop_if_over()
+        self._is_between_steps, self._outputs = True, outputs
+        self._epochs.stepped()
+        if self._loop.round.ends:
+            self._logged.report()
+        self._loop.step(self._loss())
+        for saver in self.trainer.checkpoint_callbacks if self._loop.has_left_in_round else ():
+            if hasattr(saver, "_should_skip_saving_checkpoint"):
+                self.overrides.set(saver, "_should_skip_saving_checkpoint", lambda _: True)
+        self._after_step()
 
-    def _count_batches(self, done: int) -> None:
-        """Sets the length of an epoch of which this process has trained `done` batches."""
-        trainer = self._trainer
-        left = self.rounds.steps_left_in_pass * trainer.accumulate_grad_batches
-        trainer.fit_loop.max_batches = total = max(1, done + left)
-        self._counted_in = self.rounds.method.running
-        bar: Any = trainer.progress_bar_callback if done and total < math.inf else None
-        if getattr(bar, "_train_progress_bar", None) is not None:  # tqdm
-            bar.train_progress_bar.total = bar.total_train_batches
-        elif getattr(bar, "train_progress_bar_id", None) is not None:  # rich
-            bar.progress.update(bar.train_progress_bar_id, total=bar.total_train_batches)
+    def _after_step(self) -> None:
+        loop = self._loop
+        self._epochs.after_step(loop.now)
+        if any(saver.is_due(self.trainer.global_step) for saver in self._parts.savers):
+            self._commit()
+        loop.phase, self._outputs = "validation", {}
+        if not loop.feeds:
+            self._epochs.stop_if_over(loop.now, is_in_epoch=True)
 
-    def _show_progress(self) -> None:
-        trainer, rounds, loop = self._trainer, self.rounds, self._trainer.fit_loop.epoch_loop
-        self._steps = rounds.steps_done
-        _set_step(loop, self._steps)
-        is_stale = rounds.feeds and self._counted_in != rounds.method.running
-        if is_stale and rounds.epoch == trainer.current_epoch:
-            self._count_batches(loop.batch_progress.current.ready)
-
-    def _stop_if_over(self) -> None:
-        if self.rounds.over:
-            self._trainer.should_stop = True
-            self._overrides.set(self._trainer.fit_loop, "min_epochs", None)
-            self._overrides.set(self._trainer.fit_loop.epoch_loop, "min_steps", None)
-
-    # --- the trainer's place in its loop ----------------------------------------------------------
-
-    def _read_place(self) -> Values:
-        trainer, outputs = self._trainer, self._outputs
-        batches = trainer.fit_loop.epoch_loop.batch_progress
-        named = outputs if isinstance(outputs, Mapping) else {}
-        return {
-            "place": (self._phase, trainer.current_epoch, trainer.global_step),
-            "batches": (batches.current.ready, batches.total.ready),
-            "validated": (self._first_step, self._validated_at),
-            "stops": bool(trainer.should_stop) and not self.rounds.over,
-            "outputs": {str(name): one for name, one in named.items() if _is_number(one)},
-        }
-
-    def _load_place(self, values: Values) -> None:
-        """Comes before the other parts, which undo what an epoch's first hooks do to them."""
-        self._place, loop, epoch = values, self._trainer.fit_loop, values["place"][1]
-        if self.rounds.feeds and epoch != self._trainer.current_epoch:
-            _set_counts(loop.epoch_progress, epoch, epoch)
-            for config in self._counted:
-                self.rounds.move(config.scheduler, epoch, rate=1 / config.frequency)
-            loop.on_advance_start()
-
-    def _resume(self) -> int | None:
-        trainer, place, loop = self._trainer, self._place, self._trainer.fit_loop.epoch_loop
-        _set_counts(loop.batch_progress, *place["batches"])
-        self._first_step, self._validated_at = place["validated"]
-        self._is_between_steps, phase = True, place["place"][0]
-        trainer.should_stop = place["stops"] and self.rounds.still_stops()
-        self._show_progress()
-        self._count_batches(loop.batch_progress.current.ready)
-        if loop.batch_progress.current.ready:  # An epoch's first batch would clear its sums.
-            trainer._logger_connector._first_loop_iter = False
-        if phase == "step":
-            trainer._logger_connector.on_batch_start(None)
-            self._repeat_batch_end(place["outputs"], loop.batch_idx)
-            trainer._logger_connector.on_batch_end()
-        if phase != "between":
-            loop._batches_that_stepped -= 1
-            loop.on_advance_end(trainer.fit_loop._data_fetcher)
-        self._phase, self._has_ended = "between", loop.done and not self.rounds.is_behind
-        return None if self._has_ended else int(trainer.current_epoch)
-
-    def _repeat_batch_end(self, outputs: Values, index: int) -> None:
-        """Calls the hooks that come after this callback's. The batch is gone."""
-        trainer, module = self._trainer, self._trainer.lightning_module
-        for one in [*trainer.callbacks[trainer.callbacks.index(self) + 1 :], module]:
-            has_state = one is module or one in trainer.checkpoint_callbacks or one.state_dict()
-            if not (has_state or is_of_script(one.on_train_batch_end)):
-                continue
-            owners = () if one is module else (trainer, module)
-            module._current_fx_name = "on_train_batch_end"
-            try:
-                one.on_train_batch_end(*owners, outputs, None, index)
-            except (TypeError, KeyError, AttributeError, ValueError) as error:
-                self.rounds.kept.warn(
-                    f"{type(one).__name__}.on_train_batch_end has missed step {self._steps}, whose "
-                    f"batch is gone after the restart ({error!r}); put it into a callback that "
-                    "comes before AtollCallback in callbacks="
-                )
-        module._current_fx_name = None
-
-    def _end_epoch(self, end: Callable[[], None]) -> None:
-        self._phase = "between"
-        if self._trainer.should_stop:
-            self.rounds.kept.mark()
-        end()
+    def _loss(self) -> torch.Tensor | None:
+        """Returns the step's loss. Lightning has divided each batch's by their count, unless the
+        module optimizes by itself."""
+        losses, self._losses = self._losses, []
+        if len(losses) < 2:
+            return losses[0] if losses else None
+        stacked = torch.stack(losses)
+        return stacked.sum() if self._module.automatic_optimization else stacked.mean()
 
     # --- around the trainer's methods -------------------------------------------------------------
 
-    def _schedule_of(self, trainer: Trainer, config: Any) -> Any:
-        """Returns the schedule, or a stand-in that the job can move if it is none of torch's."""
-        schedule, module = config.scheduler, trainer.lightning_module
-        follows_metric = config.reduce_on_plateau or config.monitor or hasattr(schedule, "patience")
-        is_stepped = config.interval == "step" and module.automatic_optimization
-        if counts_steps(schedule) or follows_metric or not is_stepped:
-            return schedule
-
-        def advance(count: int) -> None:
-            """Shows the module the step that a trainer without atoll would be at."""
-            loop = trainer.fit_loop.epoch_loop
-            step = loop.global_step
-            _set_step(loop, count * config.frequency)
-            type(module).lr_scheduler_step(module, schedule, None)
-            _set_step(loop, step)
-
-        stand_in = ForeignSchedule(schedule, trainer.optimizers[0], advance)
-        return self._foreign.setdefault(id(schedule), stand_in)
-
-    def _step_schedule(self, step: Callable[..., None], schedule: Any, *args: Any) -> None:
-        if id(schedule) not in self._foreign:
-            step(schedule, *args)
+    def _commit(self) -> None:
+        """Gives the trainer the job's model, count and metrics."""
+        if self._is_between_steps and not self._loop.is_behind:
+            self._logged.report()
+            self._epochs.show(self._loop.commit())
+            self._logged.settle()
 
     def _validate(self, run: Callable[[], Any]) -> Any:
-        decides = any(getattr(callback, "monitor", None) for callback in self._trainer.callbacks)
-        if self._is_between_steps and (decides or self.rounds.chooses):
-            self.rounds.commit()
-            self._show_progress()
-        if self.rounds.feeds and self.rounds.is_behind:  # The job's state will say what is due.
+        if self._decides or self._loop.chooses:
+            self._commit()
+        if self._loop.feeds and self._loop.is_behind:  # The job's state will say what is due.
             return []
-        self._validated_at = self._steps
-        with self.rounds.paused("evaluating"):
+        self._epochs.validated_at = self.trainer.global_step
+        with self._loop.paused("evaluating"):
             return run()
 
     def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
-        if self._is_between_steps:
-            self.rounds.commit()
-            self._show_progress()
-        with self.rounds.paused("saving"):
+        self._commit()
+        with self._loop.paused("saving"):
             save(filepath, *args, **kwargs)
         for saver in self._parts.savers:
             saver.saved(str(filepath))
 
-    def _loss(self, is_scaled: bool) -> torch.Tensor | None:
-        """Returns the step's loss. If `is_scaled`, Lightning has already divided each micro-batch's
-        loss by their count."""
-        losses, self._losses = self._losses, []
-        if len(losses) < 2:
-            return losses[0] if losses else None
-        return torch.stack(losses).sum() if is_scaled else torch.stack(losses).mean()
+    def _decide(self, name: str, hook: Callable[..., None], *args: Any) -> None:
+        self._logged.agree(name, is_models=self._has("WeightAveraging"))
+        hook(*args)
 
+    def _read_monitored(self, read: Callable[[str], Any], name: str) -> Any:
+        self._logged.agree(name, is_models=False)
+        return read(name)
 
-class _Fetcher(DataFetcher):
-    """Gives Lightning the batches of one epoch after another, without reading ahead."""
+    def _end_epoch(self, end: Callable[[], None]) -> None:
+        trainer, loop, epochs, epoch = (
+            self.trainer,
+            self._loop,
+            self._epochs,
+            self.trainer.current_epoch,
+        )
+        if not loop.is_training:
+            return end()
+        epochs.before_end()
+        loop.phase, self._is_between_steps = "between", True
+        self._logged.report()
+        stops = trainer.should_stop and trainer.fit_loop._can_stop_early
+        if stops or 0 <= trainer.max_steps <= trainer.global_step:
+            loop.stop()
+        loop.end_epoch(epoch)
+        if loop.feeds or self._decides or loop.chooses:
+            self._commit()
+        end()
+        loop.end_epoch(epoch)
+        epochs.after_end(loop.now)
+        if not loop.is_behind:
+            epochs.stop_if_over(loop.now)
+        return None
 
-    def __init__(self, epoch_batches: Callable[[], Iterator[Any]]) -> None:
-        super().__init__()
-        self._epoch_batches, self._batches = epoch_batches, epoch_batches()
+    def _end_run(self, end: Callable[[], None]) -> None:
+        """The hooks get the job's model, and may change it."""
+        self.end()
+        end()
 
-    def __iter__(self) -> _Fetcher:
-        self._batches = self._epoch_batches()
-        return self
+    def _hand_over(self) -> None:
+        """An epoch without gradients, as that of SWA's statistics, is Lightning's own."""
+        edited = self._loop.copy_of(self._module)
+        with self._loop.session.draws.unless_switched():
+            self.end()
+        final_model.write(edited)
 
-    def __next__(self) -> tuple[Any, int, int]:
-        return next(self._batches), 0, 0
+    def end(self) -> None:
+        loop = self._loop
+        if loop.is_training:
+            loop.stop()
+            loop.restore()
+            self._epochs.show(loop.now)
+            for saver in self._parts.savers:
+                saver.fetch_best()
+            self.overrides.close()
+            loop.end(self._module)
+            for saver in self._parts.savers:
+                saver.end()
+
+    # --- the trainer's place in its loop ----------------------------------------------------------
+
+    def _read_place(self) -> Values:
+        named = self._outputs if isinstance(self._outputs, Mapping) else {}
+        outputs = {str(name): value for name, value in named.items() if _is_number(value)}
+        return self._epochs.read() | {"stops": self.trainer.should_stop, "outputs": outputs}
+
+    def _load_place(self, values: Values) -> None:
+        self._outputs, self._is_between_steps = values["outputs"], True
+        self._epochs.load(values)
+
+    def _resume(self, restored: Restored) -> None:
+        trainer, loop, outputs = self.trainer, self.trainer.fit_loop.epoch_loop, self._outputs
+        trainer.should_stop, connector = restored.stops, trainer._logger_connector
+        if loop.batch_progress.current.ready:  # An epoch's first batch would clear its sums.
+            connector._first_loop_iter = False
+        if restored.phase == "step":
+            connector.on_batch_start(None)
+            self._after_step()
+            self._repeat_batch_end(outputs, loop.batch_idx)
+            connector.on_batch_end()
+        else:
+            self._epochs.show(self._loop.now)
+        if restored.phase != "between":
+            loop._batches_that_stepped -= 1
+            loop.on_advance_end(trainer.fit_loop._data_fetcher)
+
+    def _repeat_batch_end(self, outputs: Values, index: int) -> None:
+        """Calls the hooks that come after this callback's. The batch is gone."""
+        trainer, module = self.trainer, self._module
+        for owner in [*trainer.callbacks[trainer.callbacks.index(self._callback) + 1 :], module]:
+            has_state = (
+                owner is module or owner in trainer.checkpoint_callbacks or owner.state_dict()
+            )
+            if not (has_state or is_of_script(owner.on_train_batch_end)):
+                continue
+            arguments = () if owner is module else (trainer, module)
+            module._current_fx_name = "on_train_batch_end"
+            try:
+                owner.on_train_batch_end(*arguments, outputs, None, index)
+            except (TypeError, KeyError, AttributeError, ValueError) as error:
+                self._loop.kept.warn(
+                    f"{type(owner).__name__}.on_train_batch_end has missed step "
+                    f"{trainer.global_step}, whose batch is gone after the restart ({error!r}); "
+                    "put it into a callback that comes before AtollCallback in callbacks="
+                )
+        module._current_fx_name = None
+
+    # --- what the trainer has ---------------------------------------------------------------------
+
+    def _has(self, name: str) -> bool:
+        """Returns whether a callback is of this class of Lightning's, which a release may lack."""
+        kinds = (kind for callback in self.trainer.callbacks for kind in type(callback).__mro__)
+        return any(kind.__name__ == name and not is_of_script(kind) for kind in kinds)
+
+    def _deciders(self) -> list[Any]:
+        return [own for own in self.trainer.callbacks if getattr(own, "monitor", None)]
+
+    @property
+    def _decides(self) -> bool:
+        return bool(self._deciders() or self._loop.schedules.plateaus)
+
+    def _optimized(self, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+        """Returns the parameters that a hook may unfreeze. An adapter's base model stays frozen."""
+        has_adapter = any(hasattr(module, "peft_config") for module in self._module.modules())
+        return [] if has_adapter else stepped_by(optimizer)
+
+    def _schedules(self) -> list[Schedule]:
+        is_stepped = self._module.automatic_optimization  # Otherwise the module does when it likes.
+        return [
+            Schedule(self._movable(own), is_stepped / own.frequency, own.interval != "step")
+            for own in self.trainer.lr_scheduler_configs
+        ]
+
+    def _movable(self, config: Any) -> Any:
+        """Returns the schedule, or a stand-in that the job can move if it is none of torch's."""
+        schedule, module, loop = config.scheduler, self._module, self.trainer.fit_loop.epoch_loop
+        follows_metric = config.reduce_on_plateau or config.monitor or hasattr(schedule, "patience")
+        if counts_steps(schedule) or follows_metric or config.interval != "step":
+            return schedule
+
+        def advance(count: int) -> None:
+            """Shows the module the step that a trainer without atoll would be at."""
+            step = loop.global_step
+            set_step(loop, count * config.frequency)
+            module.lr_scheduler_step(schedule, None)
+            set_step(loop, step)
+
+        if id(schedule) not in self._foreign:
+            optimizer = self.trainer.optimizers[0]
+            self._foreign[id(schedule)] = ForeignSchedule(schedule, optimizer, advance)
+        return self._foreign[id(schedule)]
 
 
 def _run_resumed(loop: Any, run: Callable[[], None]) -> None:
     """Lightning would end at once if its checkpoint looks complete, but only the job knows: a
-    rollback may have undone its steps. `on_train_start` sets the job's progress."""
-    if 0 <= loop.max_steps <= loop.epoch_loop.global_step:
-        _set_step(loop.epoch_loop, 0)
-    if 0 <= loop.max_epochs <= (epochs := loop.epoch_progress.current).processed:
-        epochs.ready = epochs.started = epochs.processed = epochs.completed = 0
-    run()
+    rollback may have undone its steps. So it has no limits until it has decided to begin."""
+
+    def begin(reset: Callable[[], None]) -> None:
+        meanwhile.close()
+        reset()
+
+    loop.setup_data()
+    with Overrides() as meanwhile:
+        meanwhile.set(loop, "max_epochs", -1)
+        meanwhile.set(loop.epoch_loop, "max_steps", -1)
+        meanwhile.wrap(loop, "reset", begin)
+        run()
 
 
-def _set_counts(progress: Any, current: int, total: int) -> None:
-    for counts, count in ((progress.current, current), (progress.total, total)):
-        counts.ready = counts.started = counts.processed = counts.completed = count
+def _start_of(trainer: Trainer, stored: Mapping[str, Any] | None) -> Start:
+    """A loader that Lightning resumes within an epoch begins anew, unless it has a state."""
+    loop = trainer.fit_loop.epoch_loop
+    batches = loop.batch_progress.current
+    done = batches.completed + loop.restarted_on_train_batch_end if loop.restarting else 0
+    is_counted = loop.restarted_on_train_batch_end and loop.batch_progress.is_last_batch
+    return Start(
+        step=trainer.global_step,
+        epoch=trainer.current_epoch,
+        stored=stored,
+        skipped=0 if is_counted else done / trainer.accumulate_grad_batches,
+        rereads=not hasattr(trainer.train_dataloader, "load_state_dict"),
+    )
 
 
 def _is_number(value: object) -> bool:
     return isinstance(value, int | float) or (isinstance(value, torch.Tensor) and not value.dim())
-
-
-def _set_step(loop: Any, step: int) -> None:
-    if jump := step - loop.global_step:
-        loop._batches_that_stepped += jump  # Loggers count by it.
-        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
-        loop.manual_optimization.optim_step_progress.total.completed = step
-
-
-def _averaging(trainer: Trainer) -> list[str]:
-    """Names the callbacks that average weights. Older releases lack `WeightAveraging`."""
-    kinds = {"WeightAveraging", "StochasticWeightAveraging"}
-    classes = map(type, trainer.callbacks)
-    return [one.__name__ for one in classes if kinds & {base.__name__ for base in one.__mro__}]
 
 
 def _check(trainer: Trainer) -> None:
@@ -507,11 +507,11 @@ def _data_of(trainer: Trainer) -> TrainerData | str:
         return "the trainer combines several loaders"
     if trainer.reload_dataloaders_every_n_epochs:
         return "the trainer reloads its loader"
+    loader = trainer.train_dataloader
+    if hasattr(loader, "load_state_dict") and not isinstance(loader, torch.utils.data.DataLoader):
+        return "the loader keeps its own position"
     if isinstance(loop._data_fetcher, classes("loops.fetchers:_DataLoaderIterDataFetcher")):
         return "training_step takes dataloader_iter"
-    schedulers = classes("callbacks:GradientAccumulationScheduler")
-    if any(isinstance(one, schedulers) for one in trainer.callbacks):
-        return "GradientAccumulationScheduler changes the size of a step"
     ranks = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
     is_limited = isinstance(trainer.limit_train_batches, int) or trainer.limit_train_batches < 1
     return data_of(

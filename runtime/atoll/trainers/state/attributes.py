@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn.utils import prune
 
 from atoll.model.objects.packed import Packed, Unsendable, shard_like
 from atoll.model.objects.stateful import has_state, memory_of, stateful_of
@@ -70,6 +71,30 @@ def switches(model: torch.nn.Module) -> Part:
         lambda: {"changed": own.changed()},
         lambda values: own.load(values["changed"], undoes_others=True),
     )
+
+
+def masks(model: torch.nn.Module) -> Part:
+    """Keeps the masks of `torch.nn.utils.prune`, which are buffers that a joiner lacks."""
+
+    def found() -> dict[str, torch.Tensor]:
+        return {
+            f"{prefix}.{hook._tensor_name}": getattr(module, f"{hook._tensor_name}_mask")
+            for prefix, module in model.named_modules()
+            for hook in module._forward_pre_hooks.values()
+            if isinstance(hook, prune.BasePruningMethod)
+        }
+
+    def load(values: Values) -> None:
+        own = found()
+        for name in own.keys() | values.keys():
+            prefix, _, tensor = name.rpartition(".")
+            if name in own:
+                own[name].copy_(values.get(name, torch.ones(())))
+            else:
+                module = model.get_submodule(prefix)
+                prune.custom_from_mask(module, tensor, values[name].to(getattr(module, tensor)))
+
+    return Part(found, load, may_be_large=True)
 
 
 def variables(model: torch.nn.Module, known: Collection[object]) -> Part:

@@ -26,7 +26,22 @@ Copy = dict[torch.Tensor, torch.Tensor]
 def copy_of(model: torch.nn.Module, names: Collection[str]) -> Copy:
     """Copies the trained parameters, which have these names, and the buffers."""
     trained = [tensor for name, tensor in parameters_of(model).items() if name in names]
-    tensors = [*trained, *buffers_of(model).values()]
+    return _copied([*trained, *buffers_of(model).values()])
+
+
+def sums_of(model: torch.nn.Module) -> list[float]:
+    """Returns what tells whether a hook has changed the parameters."""
+    parts = (local_of(one).detach() for one in model.parameters() if one.is_floating_point())
+    return [float(part.sum(dtype=torch.float32).nan_to_num()) for part in parts if not part.is_meta]
+
+
+def of_oldest(session: Session, tensors: Collection[torch.Tensor]) -> Copy:
+    """Returns the oldest island's values of tensors that all have, such as averages of each one's
+    own weights. All islands call it."""
+    return best_of_islands(session, _copied(tensors), 0.0)[0] if tensors else {}
+
+
+def _copied(tensors: Collection[torch.Tensor]) -> Copy:
     return {tensor: local_of(tensor).detach().to("cpu", copy=True) for tensor in tensors}
 
 

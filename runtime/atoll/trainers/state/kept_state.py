@@ -13,7 +13,7 @@ import contextlib
 import json
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -21,12 +21,13 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from atoll.model.objects.packed import Packed, Unsendable, shard_like, unpacked
-from atoll.model.objects.stateful import LOAD_ERRORS, Stateful
+from atoll.model.objects.stateful import LOAD_ERRORS, Stateful, stateful_of
+from atoll.restoring.draws import generators
 from atoll.restoring.kept import LARGE_BYTES
 from atoll.trainers.loaders import gathered
 
 if TYPE_CHECKING:
-    from atoll.methods.method import Method
+    from atoll.trainers.loop.engine import Engine
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +88,7 @@ class KeptState:
         self._large: dict[str, Values] = _decoded(stored["large"]) if stored else {}
         self._first: torch.Tensor | None = None
         self._marked: _Copy | None = None
-        self._method: Method | None = None
+        self._engine: Engine | None = None
         self._steps, self._is_safe, self._has_new_large = -1, False, False
         self._lock, self._said = threading.Lock(), set[str]()
 
@@ -105,8 +106,8 @@ class KeptState:
             name += "'"
         return name
 
-    def attach(self, method: Method) -> None:
-        self._method = method
+    def attach(self, engine: Engine) -> None:
+        self._engine = engine
         self._drop_samples()
 
     # --- copying ----------------------------------------------------------------------------------
@@ -129,9 +130,9 @@ class KeptState:
 
     def mark(self) -> None:
         """Copies the state now, in case the round ends later in this step."""
-        if self._first is not None and self._method is not None and not self.is_pending:
+        if self._first is not None and self._engine is not None and not self.is_pending:
             known = (self._steps, self._marked and self._marked.steps)
-            if self._method.steps_taken not in known:
+            if self._engine.method.steps_taken not in known:
                 self._marked = self._copy()
 
     def for_checkpoint(self) -> dict[str, torch.Tensor]:
@@ -141,16 +142,12 @@ class KeptState:
 
     def _read_small(self) -> dict[str, torch.Tensor]:
         with self._lock:
-            if self._first is not None and self._method is not None and not self.is_pending:
-                rounds, marked = self._method.rounds, self._marked
-                # An exchange that overlaps with training ends its round some steps into the next.
-                has_ended = rounds.round > rounds.running or not rounds.tally.steps_in_round
-                has_ended |= self._method.rounds_feed.saved.open_round.is_saved
-                if has_ended or rounds.session.wind_down.has_halted:
-                    if self._is_safe:
-                        self._adopt(self._copy())
-                    elif marked is not None and marked.steps == rounds.tally.steps:
-                        self._adopt(marked)
+            if self._first is not None and self._engine is not None and not self.is_pending:
+                marked, is_at_rest = self._marked, self._engine.is_at_rest
+                if is_at_rest and self._is_safe:
+                    self._adopt(self._copy())
+                elif is_at_rest and marked and marked.steps == self._engine.method.steps_taken:
+                    self._adopt(marked)
             return {} if self._small is None else {"small": self._small}
 
     def _adopt(self, copy: _Copy) -> None:
@@ -158,7 +155,7 @@ class KeptState:
         self._marked = None
 
     def _copy(self) -> _Copy:
-        assert self._method is not None
+        assert self._engine is not None
         small: dict[str, Values] = {}
         large: dict[str, Values] = {}
         on_device = []
@@ -175,17 +172,17 @@ class KeptState:
                 if not _is_long(value) and any(map(_is_on_device, tree_leaves(value))):
                     on_device.append((name, key))
         state = {"parts": small, "on_device": on_device, _IS_CHECKED: True, **self._origin()}
-        return _Copy(_encoded(state), large, self._method.steps_taken)
+        return _Copy(_encoded(state), large, self._engine.method.steps_taken)
 
     def _origin(self) -> Values:
-        assert self._method is not None
-        session = self._method.rounds.session
+        assert self._engine is not None
+        session = self._engine.session
         return {"island": session.settings.island, "shard": session.shard}
 
     @property
     def has_sites(self) -> bool:
         """Whether the islands have different data."""
-        roster = None if self._method is None else self._method.ledger.roster
+        roster = None if self._engine is None else self._engine.method.ledger.roster
         return roster is not None and len(roster.sites) > 1
 
     @property
@@ -225,7 +222,7 @@ class KeptState:
     def restore(self, *, only: Callable[[str], bool] | None = None) -> bool:
         """Loads the pending state into the parts, and returns whether there was one. It stays
         pending if `only` chooses some of them. All processes of an island call it together."""
-        assert self._method is not None
+        assert self._engine is not None
         was_pending = self.is_pending and self._small is not None
         if not (was_pending or self._has_new_large):
             return False
@@ -235,7 +232,7 @@ class KeptState:
             self.is_own = all(state[key] == value for key, value in origin.items())
             self.is_of_site = state["island"] == origin["island"] or not self.has_sites
         small = state["parts"] if was_pending else {}
-        device = next(self._method.rounds.script.model.parameters()).device
+        device = next(self._engine.model.parameters()).device
         for name, part in self.parts.items():
             values = small.get(name, {}) | self._large.get(name, {})
             if not values or (only is not None and not only(name)):
@@ -253,7 +250,7 @@ class KeptState:
             self._load_part(name, part, values)
         if only is None:
             self.is_pending = self._has_new_large = False
-            self._steps = self._method.steps_taken if was_pending else self._steps
+            self._steps = self._engine.method.steps_taken if was_pending else self._steps
         return was_pending
 
     def _load_part(self, name: str, part: Part, values: Values) -> None:
@@ -269,6 +266,17 @@ class KeptState:
                 f"island may not end as it would have without the restart; {part.advice}"
             )
 
+    def forget(self) -> None:
+        """Leaves it to the trainer to resume from its own checkpoint."""
+        self._small, self._large, self.is_pending, self.is_stored = None, {}, False, False
+
+    def tensors_like(self, weights: Collection[torch.Tensor]) -> list[torch.Tensor]:
+        """Returns what the callbacks hold in the shapes of weights, such as a moving average."""
+        shapes = {weight.shape for weight in weights if weight.dim()}
+        states = [part.read() for part in self.parts.values() if part.may_be_large]
+        found = (leaf for leaf in tree_leaves(states) if torch.is_tensor(leaf))
+        return [leaf for leaf in found if leaf.shape in shapes and leaf.is_floating_point()]
+
     def forget_unless_agreed(self) -> None:
         """Drops a pending state that the island's processes have got from different rounds."""
         if len({str(one) for one in gathered(self.peek("loop").get("place"))}) > 1:
@@ -276,9 +284,29 @@ class KeptState:
 
     def warn(self, text: str) -> None:
         """Warns once, in the island's first process."""
-        if text not in self._said and self._method and not self._method.rounds.session.shard:
+        if text not in self._said and self._engine and not self._engine.session.shard:
             self._said.add(text)
             logger.warning("%s", text)
+
+
+def draws_part(kept: KeptState, engine: Engine) -> Part:
+    """Keeps the global generators. An evaluation draws too, so a checkpoint from the middle of one
+    has later numbers."""
+    session = engine.session
+
+    def read() -> Values:
+        if session.training.shares_process:
+            return {}
+        with session.draws.own():
+            return {"states": [stateful_of("draws", source).state() for source in generators()]}
+
+    def load(values: Values) -> None:
+        if kept.is_own and not engine.method.steps_taken:
+            session.draws.enter()
+            for source, state in zip(generators(), values.get("states", ()), strict=False):
+                stateful_of("draws", source).load(state, None)
+
+    return Part(read, load)
 
 
 class _Kept(Stateful):

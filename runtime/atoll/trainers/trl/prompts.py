@@ -26,9 +26,10 @@ from typing import TYPE_CHECKING, Any
 from torch.utils import data as torch_data
 
 from atoll.data.batch_cut import Cut
-from atoll.data.batches import StepShape
 from atoll.data.ranks import WHOLE, DataRank
+from atoll.data.records import StepShape
 from atoll.data.samplers import samplers_of
+from atoll.data.shuffle import ONCE
 from atoll.errors import MisuseError
 from atoll.trainers.loaders import TrainerData, TrainerStep, data_of
 
@@ -91,6 +92,8 @@ def prompts_of(
         data = data_of(once, WHOLE, accumulate=batches // blocks.repeats, seed=seed)
     except _NotInGroups:
         return unknown
+    if data.shuffle is not None and order.get("shuffle"):  # as TRL's RepeatSampler does
+        data = replace(data, shuffle=replace(data.shuffle, kind=ONCE, seed=seed))
     data = replace(data, repeats=blocks.repeats, stride=batches // accumulate)
     parts = getattr(args, "steps_per_generation", None) or 0
     steps, rest = divmod(parts, accumulate)  # the optimizer steps that use a block up once

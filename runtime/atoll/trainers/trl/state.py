@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from transformers import Trainer
 
     from atoll.system.libraries.overrides import Overrides
-    from atoll.trainers.rounds import TrainerRounds
+    from atoll.trainers.loop.job_loop import JobLoop
 
 _ENTROPY = ("entropy_coef", "_last_world_entropy")
 _BY_PROMPT = ("features", "images")
@@ -33,8 +33,8 @@ _REQUESTS = 64
 class TrlState:
     """Serves one training. The method must get `keep`, so that joiners and checkpoints have it."""
 
-    def __init__(self, trainer: Trainer, rounds: TrainerRounds, overrides: Overrides) -> None:
-        self._trainer, self._rounds, self._overrides = trainer, rounds, overrides
+    def __init__(self, trainer: Trainer, loop: JobLoop, overrides: Overrides) -> None:
+        self._trainer, self._loop, self._overrides = trainer, loop, overrides
         self._reference: _Reference | None = None
         self.keep: dict[str, object] = {}
         for callback in trainer.callback_handler.callbacks:
@@ -47,12 +47,12 @@ class TrlState:
     def seed_engine(self) -> None:
         """Gives the island its own seeds where an engine does not draw from the global generators.
         Call it once the job has begun."""
-        trainer, rounds = self._trainer, self._rounds
-        if not rounds.session.draws.are_apart:
+        trainer, loop = self._trainer, self._loop
+        if not loop.session.draws.are_apart:
             return
         engine = getattr(trainer, "vllm_generation", trainer)
         options = getattr(engine, "generation_kwargs", None) or {}
-        seeds = random.Random(rounds.seed(options.get("seed") or trainer.args.seed))
+        seeds = random.Random(loop.seed(options.get("seed") or trainer.args.seed))
         if (client := getattr(engine, "vllm_client", None)) is not None:
             self._overrides.wrap(client, "generate", functools.partial(_seeded_requests, seeds))
         elif options.get("seed") is not None:
@@ -64,18 +64,18 @@ class TrlState:
 
     def before_step(self) -> None:
         """Call it before each optimizer step. The model may have changed since the last."""
-        trainer, rounds = self._trainer, self._rounds
+        trainer, loop, repeats = self._trainer, self._loop, self._loop.last_step.repeats
         self.reload_engine()
         self.follow_job()
-        if rounds.repeats > 1 and rounds.is_between_steps and hasattr(trainer, "_step"):
+        if repeats > 1 and loop.is_between_steps and hasattr(trainer, "_step"):
             # A block begins here. Without buffered inputs TRL would derive its place from the step.
-            trainer._step += -trainer._step % rounds.repeats
+            trainer._step += -trainer._step % repeats
             trainer._buffered_inputs = []
 
     def follow_job(self) -> None:
         """Call it after steps too, since the island may have no part in the job's next one."""
-        if self._reference is not None and not self._rounds.is_behind:
-            self._reference.follow(self._rounds)
+        if self._reference is not None and not self._loop.is_behind:
+            self._reference.follow(self._loop)
 
     def reload_engine(self) -> None:
         """Has vLLM load the weights before it next generates. TRL does that only at another
@@ -133,13 +133,13 @@ class _Reference:
     def __init__(self, callback: Any, trainer: Trainer) -> None:
         self._callback, self._trainer, self._mixed = callback, trainer, 0
 
-    def follow(self, rounds: TrainerRounds) -> None:
+    def follow(self, loop: JobLoop) -> None:
         trainer, args = self._trainer, self._trainer.args
-        due = rounds.steps_committed // args.ref_model_sync_steps
+        due = loop.steps_committed // args.ref_model_sync_steps
         if due > self._mixed:
             part = 1 - (1 - args.ref_model_mixup_alpha) ** (due - self._mixed)
             model = trainer.accelerator.unwrap_model(trainer.model)
-            with rounds.method.shared_weights():
+            with loop.shared_weights():
                 self._callback.sync_target_model(model, self._callback.ref_model, part)
         self._mixed = due
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def _held(done: Work, before: state.ProgressState, ledger: ledgers.Ledger) -> Work:
     """Leaves out the steps by which a pass overruns, so that later ones have the numbers that they
     have on one machine."""
-    if not (last := ledgers.last_step(ledger)) or any(before.earlier):
+    if not (last := ledgers.last_step(ledger)) or before.earlier.is_apart:
         return done
     return replace(done, steps=min(done.steps, max(last, before.done.steps)))
 
@@ -90,6 +90,10 @@ class RoundController:
     def islands(self) -> int:
         """The number of islands that have a data share."""
         return len(self._ledger.shares)
+
+    @property
+    def ledger(self) -> ledgers.Ledger:
+        return self._ledger
 
     @property
     def division(self) -> Division | None:
@@ -186,7 +190,7 @@ class RoundController:
         if limits.rounds is not None:
             each = progress_state.steps_of(self._round, self._shared.script_steps)
             steps.append(progress_state.done.steps + max(0, limits.rounds - self._round) * each)
-        is_from_start = limits.epochs is not None and not any(progress_state.earlier)
+        is_from_start = limits.epochs is not None and not progress_state.earlier.is_apart
         if is_from_start and ledger.division and (known := ledger.division.steps_in(self.passes)):
             steps.append(known)
         elif limits.epochs is not None and ledger.plan is not None:
@@ -206,7 +210,7 @@ class RoundController:
             goal=self._goal(),
             changes=self._asked,
             orders=orders,
-            counted=self.counted() if self._tally.steps_in_round else None,
+            counted=self.counted(),
         )
 
     def close(self, received: list[RoundReport], *, sent: RoundReport | None, islands: int) -> None:
@@ -223,7 +227,7 @@ class RoundController:
         before, last = shared.progress_state, shared.round + 1 + shared.ledger.lead
         after = obeyed(state.counted(before, received), before.pinned, received, last)
         after = replace(after, done=_held(after.done, before, shared.ledger))
-        counted = [one.counted for one in received if one.counted and one.work.steps]
+        counted = [c for one in received if (c := one.counted) and (one.work.steps or c.is_idle)]
         after = replace(after, counts=counts.with_round(after.counts, shared.round, counted))
         chosen: Settings = {}  # the settings that replace the script's in that round
         if self._policy is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import ref
@@ -50,8 +50,8 @@ class _Followed:
     length: int = 0
     """Its steps, if it was made for the whole run."""
     is_stretched: bool = False
-    marks: dict[int, Any] = field(default_factory=dict)
-    """Its `schedules.place_of` at some counts, back to the job's committed steps."""
+    mover: schedules.Mover | None = None
+    """Has its places back to the job's committed steps, unless it is kept."""
     may_be_ahead: bool = False
 
 
@@ -71,14 +71,15 @@ class FollowingSchedules:
         kept = schedules.schedules_in(keep)
         self._followed = [_Followed(schedule=one, is_kept=True) for one in kept]
         self._named = tuple(self._followed)
-        self._left_alone: list[object] = []
+        self.of_trainer: list[object] = []
+        """The schedules whose counts a trainer has declared, so that none needs observing."""
         self._missed = 0  # the job's steps before this process's first
         self._own_steps = 0
         self._loop: object = None
 
-    def leave_alone(self, schedule: object) -> None:
-        """Names a schedule that a trainer's callback moves. Call it before the first step."""
-        self._left_alone.append(schedule)
+    def declare(self, declared: Sequence[object]) -> None:
+        """Names a trainer's schedules. Call it before the first step."""
+        self.of_trainer += declared
 
     def lags(self) -> list[list[Any]]:
         """Returns how the schedules in `keep` follow, so that their copies do so at once."""
@@ -116,11 +117,12 @@ class FollowingSchedules:
         """Steps every schedule that follows the job until it is at the job's `steps`."""
         for one in self._followed:
             if one.lag is not None and not (one.rests or one.is_stretched):
-                if one.may_be_ahead:
-                    _go_back(one, steps - one.lag)
+                if one.may_be_ahead and one.mover is not None:
+                    one.mover.move_to(steps - one.lag)
                 schedules.step_to(one.schedule, steps - one.lag)
                 one.count, one.may_be_ahead = count_of(one.schedule), False
-                _mark(one, since=self._controller.progress_state.done.steps - one.lag)
+                if one.mover is not None:
+                    one.mover.mark(since=self._controller.progress_state.done.steps - one.lag)
 
     def drop_work(self) -> None:
         """Lets the schedules go back to the job's step, if an outage has dropped later ones. Kept
@@ -132,7 +134,7 @@ class FollowingSchedules:
 
     def _begin(self) -> None:
         self._missed = self._controller.position.steps - 1
-        known = [one.schedule for one in self._followed] + self._left_alone
+        known = [one.schedule for one in self._followed] + self.of_trainer
         taken = {id(getattr(one, "optimizer", None)) for one in known}
         unknown = [
             optimizer
@@ -142,7 +144,7 @@ class FollowingSchedules:
         found = filter(schedules.counts_steps, schedules.schedules_of(unknown) if unknown else ())
         self._followed += [_Followed(schedule=one, is_kept=self._is_kept(one)) for one in found]
         for one in self._followed:
-            _mark(one, since=0)
+            one.mover = None if one.is_kept else schedules.Mover(one.schedule)
             for part in schedules.with_parts(one.schedule):
                 if isinstance(part, OneCycleLR):
                     part.optimizer.register_step_pre_hook(partial(_hold_at_end, ref(part)))
@@ -207,22 +209,6 @@ class FollowingSchedules:
                 schedules.jump_to(one.schedule, due)
             schedules.step_to(one.schedule, due)
             one.count = count_of(one.schedule)
-
-
-def _mark(one: _Followed, *, since: int) -> None:
-    """Remembers where a schedule is, and forgets what it needs only to go back before `since`."""
-    if not one.is_kept:
-        first = max((count for count in one.marks if count <= since), default=0)
-        one.marks = {count: place for count, place in one.marks.items() if count >= first}
-        one.marks[count_of(one.schedule)] = schedules.place_of(one.schedule)
-
-
-def _go_back(one: _Followed, count: int) -> None:
-    if count < count_of(one.schedule):
-        earlier = max((at for at in one.marks if at <= count), default=min(one.marks))
-        schedules.return_to(one.schedule, one.marks[earlier])
-        if earlier > count:  # It was found only after its first step.
-            schedules.jump_to(one.schedule, count)
 
 
 def _hold_at_end(weak: ref[OneCycleLR], *_: object) -> None:

@@ -84,8 +84,6 @@ class LoopState(Stateful):
         self._stream: str | None = None
         self._misfits: dict[str, str] = {}
         self._following: FollowingSchedules | None = None
-        self.is_moved = False
-        """Whether a trainer's callback moves the schedules."""
         self.objects: dict[str, object] = {
             **{n: BesideModel(one, self._memory) for n, one in keep.items() if self._shares(one)},
             kept_objects.LOOP: self,
@@ -98,7 +96,7 @@ class LoopState(Stateful):
     @property
     def has_schedule(self) -> bool:
         """Whether a schedule that is not in `keep=` follows the job."""
-        return self.is_moved or self._found.has_schedule
+        return bool(self._following and self._following.of_trainer) or self._found.has_schedule
 
     @property
     def has_variables(self) -> bool:

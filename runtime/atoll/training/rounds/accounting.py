@@ -57,7 +57,7 @@ class Accounting:
     def say_about_data(self, answer: Answer) -> None:
         """Sets what this island says about its private data when a round closes."""
         self._answer = answer
-        self.tally.give_weight(answer.steering.options.weight)
+        self.tally.give_weight(answer.weight)
 
     def take_weight(self, staged: Staged, *, counts_partial_rounds: bool) -> float:
         """Returns the weight of this island's work in an op's average, or 0 if it has no part."""

@@ -24,12 +24,12 @@ from atoll.data.shards.ledger import ShardLedger
 from atoll.data.shards.position import PiecesByIsland, StreamPosition
 from atoll.data.sites import pacing
 from atoll.data.sites import roster as rosters
+from atoll.data.sites.batches import Answer
 from atoll.data.sites.roster import Claim, Roster
 from atoll.training.rounds import op_metadata
 
 if TYPE_CHECKING:
     from atoll.control.membership.messages import PeerId
-    from atoll.data.sites.batches import Answer
     from atoll.training.rounds.state.shared import RoundState
 
 logger = logging.getLogger(__name__)
@@ -62,18 +62,35 @@ def call_roll(shared: RoundState, answer: Answer) -> None:
     if (division := ledger.division) is not None:
         steps = replace(division.plan, batch_size=division.size).steps_in(roster.samples)
     roster = replace(roster, is_called=True, pass_steps=roster.pass_steps or steps)
-    shared.assign(replace(ledger, roster=roster))
+    is_first, ledger = shared.ledger.roster is None, replace(ledger, roster=roster)
+    shared.assign(ledger)
+    if is_first and shared.progress_state.earlier.is_in_ledger:
+        _count_earlier_run(shared, roster)
     for _, position, readers in _streams(shared):
         position.reassign(readers)
     shared.repeat_op()
 
 
+def _count_earlier_run(shared: RoundState, roster: Roster) -> None:
+    """Counts the samples of the passes that a trainer has made without atoll."""
+    ledger, before = shared.ledger, shared.progress_state
+    used = ledgers.used(ledger) or ledger.epoch * roster.samples
+    shared.plan(replace(before, done=replace(before.done, samples=used)))
+    if (division := ledger.division) is not None:
+        left = division.plan.steps_in((ledger.epoch + 1) * roster.samples - used)
+        if before.done.steps + left != division.steps_in(ledger.epoch + 1):
+            division = replace(division, has_departed=True)
+    roster = replace(roster, first_epoch=ledger.epoch)
+    shared.assign(replace(ledger, roster=roster, division=division))
+
+
 def encoded(answer: Answer | None) -> bytes:
     """Returns an answer as a part of a memo."""
-    if answer is None or not (answer.claim or answer.given_up or answer.steering.stops):
+    if answer is None or replace(answer, weight=None) == Answer():
         return b""
-    claim, stops = answer.claim and rosters.claim_to_json(answer.claim), answer.steering.stops
-    return json.dumps({"claim": claim, "given_up": answer.given_up, "stops": stops}).encode()
+    claim = answer.claim and rosters.claim_to_json(answer.claim)
+    said = {"claim": claim, "given_up": answer.given_up, "stops": answer.stops}
+    return json.dumps(said | {"first_epoch": answer.first_epoch}).encode()
 
 
 def take_answers(
@@ -83,12 +100,17 @@ def take_answers(
     ledger = shared.ledger
     if ledger.roster is None:
         return
-    answers = _answers(heard)
+    answers, sites = _answers(heard), ledger.roster.sites
     roster = rosters.admitted(ledger.roster, _claims(members, answers), members)
     roster = rosters.given_up(roster, [at for one in answers for at in one.get("given_up", ())])
     if roster.last_round is None and any(one.get("stops") for one in answers):
         roster = replace(roster, last_round=shared.round + 1 + ledger.lead)
-    for at, before in enumerate(ledger.roster.sites):
+    chosen = [roster.first_epoch, *(one.get("first_epoch") for one in answers)]
+    if epochs := [epoch for epoch in chosen if epoch is not None]:
+        if ledger.division and max(epochs) > ledger.epoch:
+            ledger = replace(ledger, division=replace(ledger.division, has_departed=True))
+        roster = replace(roster, first_epoch=max(epochs))
+    for at, before in enumerate(sites):
         if before.counts and not roster.sites[at].counts:
             logger.warning(
                 "site %s is away with %s samples of pass %d unused; passes end without it until it "
@@ -144,7 +166,8 @@ def _streams(shared: RoundState) -> Iterator[tuple[int, StreamPosition, list[Pee
         sources += position.sources
         epochs += [position.epoch] if site.counts else []
     shared.stream.replace_sources(tuple(sources))
-    shared.assign(replace(ledger, epoch=min(epochs, default=ledger.epoch)))
+    epoch = max(min(epochs, default=ledger.epoch), roster.first_epoch or 0)
+    shared.assign(replace(ledger, epoch=epoch))
 
 
 def _claims(members: Sequence[PeerId], answers: Sequence[Mapping[str, Any]]) -> dict[PeerId, Claim]:

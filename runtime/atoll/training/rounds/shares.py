@@ -80,6 +80,9 @@ class LedgerShares:
             trained={peer: note.trained for peer, note in notes.items()},
             late=late,
         )
+        is_short = used and used[0].spans != shared.ledger.shares[0].spans
+        if is_short and len(members) == 1 and ledgers.keeps_order(shared.ledger):
+            ledger = ledgers.with_lead(ledger, ledger.lead)
         if exchanged.batch_size:
             ledger = ledgers.grown(ledger, exchanged.batch_size)
         plan = shared.progress_state.plan_of(shared.round + 1 + ledger.lead)

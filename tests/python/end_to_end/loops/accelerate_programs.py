@@ -23,7 +23,7 @@ def show(hook, scope, step, **job):
     rate = inner.param_groups[0]["lr"]
     own = {{"exact learning rate": rate, "sync_gradients": accelerator.sync_gradients}}
     note(hook, step // STEPS_AN_EPOCH, step, scope, job=job | {{"learning rate": rate}}, own=own,
-        bits=dict(weights=digest(net)))
+        bits=dict(weights=numbers(net)))
 
 for training in range(1 if IS_FIRST_PART else {trainings}):
     inner = torch.optim.{optimizer}
@@ -87,7 +87,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
     drop_last = draw("drop_last", False, True, p=0.15)
     by_steps = draw("length", "epochs", "steps", p=0.3) == "steps"
     resume = draw("resume", "", "inside", *["epoch"] * (not by_steps), p=0.25)
-    made = resume and draw("made", "alone", "in a job", p=0.7)
+    made = resume and "in a job"  # A state that was saved alone does not tell its step.
     more = draw("more_rows", 0, *(4, 4 + batch) if by_steps else (1, 2, 4, 4 + batch), p=0.5)
     rows = 3 * batch * accumulate + more
     batches = rows // batch if drop_last else math.ceil(rows / batch)
@@ -134,7 +134,13 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         facts="is_clamped=bool(net[-1].weight.abs().max() <= 0.2)" * clamps,
     )
     whole = rows * (not (by_steps or drop_last or resume == "inside"))
-    return Program(text=HEAD + text, is_shuffled=is_shuffled, rows=whole, first_part=made)
+    return Program(
+        text=HEAD + text,
+        is_shuffled=is_shuffled,
+        rows=whole,
+        first_part=made,
+        resumes_otherwise=resume == "inside" and "Dropout" in text,
+    )
 
 
 def _lines(lines: list[str], depth: int) -> str:

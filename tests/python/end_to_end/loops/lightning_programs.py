@@ -8,7 +8,7 @@ import os
 
 import lightning.pytorch as pl
 from loop_programs import HEAD, Draw, Program, Setting
-from loop_traces import digest, files, note
+from loop_traces import files, note, numbers
 
 for _name in ("lightning.pytorch", "lightning.fabric", "lightning.pytorch.utilities.rank_zero"):
     logging.getLogger(_name).setLevel(logging.ERROR)
@@ -34,7 +34,8 @@ class Module(Recorded):
     def loss(self, batch):
         return (self.head(self.backbone(batch[0]))[:, 0] - batch[1]).square().mean()
     def training_step(self, batch, batch_idx):
-        trains(self.current_epoch, self.global_step, batch[2], batch_idx)
+        if not self.trainer.fit_loop._skip_backward:  # Each island takes SWA's statistics.
+            trains(self.current_epoch, self.global_step, batch[2], batch_idx)
         loss, own = self.loss(batch), noise[self.current_epoch % 16, batch[2]]
         scores = 4 + curve(self.current_epoch) + {epoch_noise} * own
         by_epoch = dict(on_step=False, on_epoch=True, batch_size=len(own), sync_dist={sync_dist})
@@ -215,7 +216,11 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         callbacks.append("Stop()")
     if interval := draw("LearningRateMonitor", "", "step", "epoch", p=0.15):
         callbacks.append(f"LearningRateMonitor({interval!r})")
-    if accumulate == 1 and not is_manual and draw("accumulation_grows", False, True, p=0.08):
+    if (
+        accumulate == 1
+        and not (is_manual or skips)
+        and draw("accumulation_grows", False, True, p=0.08)
+    ):
         callbacks.append("GradientAccumulationScheduler({1: 2})")
     schedules = ["step", "epoch"] if weights == "finetuning" else usable(_SCHEDULES)
     schedule = draw("schedule", "", *["step"] if is_manual else schedules, p=0.6)
@@ -272,7 +277,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         is_shuffled=is_shuffled,
         rows=rows * is_whole,
         first_part=made,
-        repeats_samples=resume == "inside" and made == "in a job",
+        resumes_otherwise=resume == "inside" and made == "in a job",
     )
 
 
@@ -328,11 +333,13 @@ def _record(owner: str, hook: str, trainer: pl.Trainer, arguments: tuple) -> Non
         names = ("metric", "val_loss") if hook == "on_validation_end" else bits
         read = {name: bits[name] for name in names if name in bits and name not in _OF_STEPS}
         agreed = {name: read.pop(name) for name in _OF_WEIGHTS if name in read}
+        if any(isinstance(one, pl.callbacks.WeightAveraging) for one in trainer.callbacks):
+            agreed.pop("val_loss", None)  # Each island validates its own average.
         job |= {name: value for name, value in read.items() if not name.startswith("lr-")}
     if owner == "callback" and hook == "on_train_epoch_start":
         job["files"] = files()
     if owner == "callback" and hook in ("on_train_batch_end", "on_train_epoch_end", "on_fit_end"):
-        bits["weights"] = digest(trainer.lightning_module)
+        bits["weights"] = numbers(trainer.lightning_module)
     place = trainer.current_epoch, trainer.global_step
     note(f"{owner}.{hook}", *place, scope, job=job, own=own, bits=bits, agreed=agreed)
 

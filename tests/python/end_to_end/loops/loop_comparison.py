@@ -4,7 +4,9 @@ A single island without a fault must have every event of the run alone, with all
 job, each start of a script must have an unbroken stretch of the job's events, and together they
 must have all. Only these things may differ, as docs/train/trainers.md says:
 
-- Several islands take an epoch's samples in another order.
+- An outer step rounds the weights in their last bit, on a single island too.
+- Several islands take an epoch's samples in another order, and each calls its first batch 0.
+- A script's later trainings draw other random numbers.
 - An epoch's short last step may borrow samples from the one before.
 - Lost samples are trained later, so steps have other sizes after a fault. If that needs further
   steps, they repeat the number of the epoch's last one.
@@ -24,9 +26,12 @@ from loop_traces import END, Batch, Event, Trace
 
 _ROUNDING = 2e-5
 """Of a mean of float32 values that were added in another order."""
+_LAST_BITS = 1e-6
+"""Of weights below 1, after the roundings of a few outer steps."""
 _NEAR = 0.75
 """The job's weights may be this far from those alone, as a part of the way that those have gone.
 The programs' gradients mostly point one way, but `Auto` takes larger steps on several islands."""
+_TOLERANCES = {"own": {"rel_tol": 0.0}, "bits": {"rel_tol": _LAST_BITS, "abs_tol": _LAST_BITS}}
 _KEEPS_ITS_LOADER = "so samples are not counted"
 
 Ends = set[tuple[int, int]]
@@ -37,12 +42,6 @@ Ends = set[tuple[int, int]]
 class Difference:
     kind: str
     detail: str
-
-
-def has_order_of_loader(program: Program) -> bool:
-    """Whether a job takes the samples in the order that they have alone. The ledger shuffles in an
-    order of its own."""
-    return not program.is_shuffled
 
 
 def differences(
@@ -63,22 +62,23 @@ def _all(
         return
     if not any(trace.has_ended for trace in job):
         yield Difference("never ends", "no island has reached the script's end")
-    has_same_order = has_order_of_loader(program) and not program.repeats_samples
-    has_same_bits = setting.is_single and has_same_order
+    is_counted = not any(_KEEPS_ITS_LOADER in text for trace in job for text in trace.warnings)
+    is_exact = setting.is_single and not program.resumes_otherwise and (is_counted or len(job) == 1)
+    exact = is_exact * (1 if program.draws else 9)  # the trainings with the samples and bits alone
     shown = [(trace, _of_job(trace)) for trace in job]
     expected, ends = _of_job(alone), _ends(alone, job)
     for trace, events in shown:
         yield from _stretch(trace, events, expected, ends)
-        yield from _values(trace, events, alone, ends, has_same_bits)
+        yield from _values(trace, events, alone, ends, exact)
     seen = {event.key for trace in job for event in trace.events}
     for event in expected:
         if event.key not in seen:
             yield Difference("an event is missing", f"no island has {event}")
     yield from _agreement(shown)
-    if not any(_KEEPS_ITS_LOADER in text for trace in job for text in trace.warnings):
-        yield from _samples(program, alone, job, ends, has_same_bits)
+    if is_counted:
+        yield from _samples(program, alone, job, ends, exact)
     if len(job) == 1:
-        yield from _every_event(job[0], alone, has_same_bits)
+        yield from _every_event(job[0], alone, exact)
 
 
 def _ends(alone: Trace, job: list[Trace]) -> Ends:
@@ -90,7 +90,7 @@ def _ends(alone: Trace, job: list[Trace]) -> Ends:
 # --- a single island ------------------------------------------------------------------------------
 
 
-def _every_event(trace: Trace, alone: Trace, has_same_bits: bool) -> Iterator[Difference]:
+def _every_event(trace: Trace, alone: Trace, exact: int) -> Iterator[Difference]:
     before = "the start"
     for event, expected in zip(trace.events, alone.events, strict=False):
         if event.hook != expected.hook:
@@ -100,9 +100,9 @@ def _every_event(trace: Trace, alone: Trace, has_same_bits: bool) -> Iterator[Di
             yield Difference("one island: counters", f"{event}, alone {expected}")
         for name in _unequal(event.job, expected.job) if event.scope == "own" else ():
             yield _differs("one island: ", name, trace, event, event.job, expected.job)
-        for group in ("own", "bits") if has_same_bits else ("own",):
+        for group in ("own", "bits") if event.training <= exact else ("own",):
             found, wanted = getattr(event, group), getattr(expected, group)
-            for name in _unequal(found, wanted, rounding=0.0):
+            for name in _unequal(found, wanted, **_TOLERANCES[group]):
                 yield _differs("one island: ", name, trace, event, found, wanted)
         before = event
 
@@ -147,7 +147,7 @@ def _may_be_further(event: Event, ends: Ends) -> bool:
 
 
 def _values(
-    trace: Trace, events: list[Event], alone: Trace, ends: Ends, has_same_bits: bool
+    trace: Trace, events: list[Event], alone: Trace, ends: Ends, exact: int
 ) -> Iterator[Difference]:
     by_key = defaultdict(list)
     for event in alone.events:
@@ -168,8 +168,8 @@ def _values(
                 yield _differs("", name, trace, event, event.job, expected.job)
         if event.hook != END:
             continue
-        if has_same_bits and event.bits != expected.bits:
-            name = _unequal(event.bits, expected.bits)[0]
+        unequal = _unequal(event.bits, expected.bits, **_TOLERANCES["bits"])
+        for name in unequal if event.training <= exact else ():
             yield _differs("the end's bits: ", name, trace, event, event.bits, expected.bits)
         if not alone.first_weights:
             continue
@@ -206,7 +206,7 @@ def _agreement(shown: list[tuple[Trace, list[Event]]]) -> Iterator[Difference]:
 
 
 def _samples(
-    program: Program, alone: Trace, job: list[Trace], ends: Ends, has_same_rows: bool
+    program: Program, alone: Trace, job: list[Trace], ends: Ends, exact: int
 ) -> Iterator[Difference]:
     every = [batch for trace in job for batch in trace.batches]
     kept = [batch for trace in job if trace.has_ended for batch in trace.batches]
@@ -217,6 +217,8 @@ def _samples(
     for epoch, expected in _by_epoch(alone.batches).items():
         place = f"training {epoch[0]}, epoch {epoch[1]}"
         indices, wanted = ({batch.index for batch in side} for side in (sure[epoch], expected))
+        first = {batch.index for batch in expected if batch.step == expected[0].step} - {0}
+        indices |= first if len(job) > 1 else set()
         if indices - wanted or (indices != wanted and not ends):
             yield Difference("batch_idx", f"{place}: {sorted(indices)}, alone {sorted(wanted)}")
         further = [b for b in between if (b.training, b.step) == (epoch[0], expected[-1].step + 1)]
@@ -225,7 +227,7 @@ def _samples(
         if twice := sorted(row for row, count in _rows(once[epoch]).items() if count > 1):
             yield Difference("samples used twice", f"{place}: {twice}")
         if not any(trace.enters for trace in job):
-            yield from _steps(place, found[epoch], expected, has_same_rows, len(job) > 1)
+            yield from _steps(place, found[epoch], expected, epoch[0] <= exact, len(job) > 1)
     if program.rows and (surplus := _rows(kept) - _rows(alone.batches)):
         yield Difference("samples used twice", f"in all epochs together: {sorted(surplus)}")
 
@@ -260,21 +262,24 @@ def _rows(batches: list[Batch]) -> Counter:
 # --- values ---------------------------------------------------------------------------------------
 
 
-def _unequal(found: dict, expected: dict, rounding: float = _ROUNDING) -> list[str]:
-    names = expected | found
-    return [name for name in names if not _is_close(found.get(name), expected.get(name), rounding)]
+def _unequal(found: dict, expected: dict, **tolerance: float) -> list[str]:
+    names, tolerance = expected | found, tolerance or {"rel_tol": _ROUNDING}
+    return [name for name in names if not _is_close(found.get(name), expected.get(name), tolerance)]
 
 
-def _is_close(found, expected, rounding: float) -> bool:
+def _is_close(found, expected, tolerance: dict) -> bool:
     if isinstance(found, float) and isinstance(expected, float):
-        return math.isclose(found, expected, rel_tol=rounding) or repr(found) == repr(expected)
+        return math.isclose(found, expected, **tolerance) or repr(found) == repr(expected)
     if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return all(_is_close(*pair, rounding) for pair in zip(found, expected, strict=True))
+        return all(_is_close(*pair, tolerance) for pair in zip(found, expected, strict=True))
     return found == expected
 
 
 def _differs(
     prefix: str, name: str, trace: Trace, event: Event, found: dict, expected: dict
 ) -> Difference:
-    values = f"{found.get(name)}, alone {expected.get(name)}"
+    pair = found.get(name), expected.get(name)
+    if name == "weights" and all(pair) and len(pair[0]) == len(pair[1]):
+        pair = max(zip(*pair, strict=True), key=lambda two: abs(two[0] - two[1]))
+    values = "{}, alone {}".format(*pair)
     return Difference(prefix + name, f"{trace.island} at {event}: {values}")

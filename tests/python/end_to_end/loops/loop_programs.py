@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim import lr_scheduler as lrs
 from torch.utils.data import DataLoader, TensorDataset
 import atoll
-from loop_traces import begins, digest, ends, note, pause, this_run, trains
+from loop_traces import begins, numbers, ends, note, pause, this_run, trains
 
 OUT, EARLIER, IS_FIRST_PART, IN_JOB = this_run()
 torch.manual_seed(0); random.seed(0); np.random.seed(0)
@@ -76,12 +76,16 @@ class Program:
     rows: The samples of an epoch, if every epoch uses all of them; otherwise 0.
     first_part: "alone" or "in a job" if the script resumes. It first runs there with
         `IS_FIRST_PART`, and leaves a checkpoint in what is later `EARLIER`.
-    repeats_samples: The library alone repeats samples after it has resumed, which a job that has
-        made the checkpoint does not.
+    resumes_otherwise: The library alone repeats samples or draws a seed after it has resumed. A job
+        that has made the checkpoint goes on as if it had not been stopped.
     """
 
     text: str
     is_shuffled: bool
     rows: int = 0
     first_part: str = ""
-    repeats_samples: bool = False
+    resumes_otherwise: bool = False
+
+    @property
+    def draws(self) -> bool:
+        return self.is_shuffled or "Dropout" in self.text or "GRPO" in self.text

@@ -16,6 +16,7 @@ from in_memory.threads import Hangs, current_task
 
 sys.path.append(str(Path(__file__).parents[1] / "restarts"))
 from restart_jobs import FILE, Fault, History, Job, Life, Script
+from restart_jobs import IN_MEMORY as IN_MEMORY
 
 
 def alone(program: Program, root: Path) -> Trace:
@@ -48,8 +49,10 @@ def in_job(program: Program, setting: Setting, root: Path, pauses: int, say=None
         if any(trace.error for trace in first):
             return first
     last = "abc"[setting.islands - 1]
+    # Until it has stored a round, a restart cannot tell that checkpoint from one of its own.
+    least = pauses // 3 * (program.first_part == "in a job")
     faults = [
-        Fault(kind=kind, at=int(part * pauses), island=last if number else "a")
+        Fault(kind=kind, at=max(least, int(part * pauses)), island=last if number else "a")
         for number, (kind, part) in enumerate(setting.faults)
     ]
     return _Job(program, replace(history, faults=tuple(faults)), root, say).traced()

@@ -63,7 +63,7 @@ def run(library: str, seed: int | None, given: dict[str, str] | None = None, say
     draw = Draw(None if seed is None else f"{library} {seed}", given or {})
     setting = setting_of(draw)
     program = importlib.import_module(f"{library}_programs").drawn(draw, setting)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory(dir=loop_runs.IN_MEMORY) as folder:
         try:
             alone = loop_runs.alone(program, Path(folder))
         except Exception as error:

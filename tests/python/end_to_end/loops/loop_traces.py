@@ -130,8 +130,9 @@ def begins(model) -> None:
 
 def ends(model, epoch: int, step: int, *, agreed: dict | None = None, **job) -> None:
     """Notes what a training has left behind. The next event belongs to the next one."""
-    agreed = {"weights": digest(model), **(agreed or {})}
-    values = {"job": job | {"files": files()}, "bits": agreed, "agreed": agreed}
+    bits = {"weights": numbers(model), **(agreed or {})}
+    agreed = bits | {"weights": hashlib.sha256(repr(bits["weights"]).encode()).hexdigest()[:8]}
+    values = {"job": job | {"files": files()}, "bits": bits, "agreed": agreed}
     note(END, epoch, step, "job", **values, weights=_flat(model))
     _trace().training += 1
 
@@ -148,10 +149,10 @@ def _is_atolls(path: Path) -> bool:
     return any(part.startswith("atoll") for part in inside)
 
 
-def digest(model) -> str:
+def numbers(model) -> list[float]:
     """Covers parameters and buffers."""
-    parts = (tensor.numpy().tobytes() for _, tensor in sorted(model.state_dict().items()))
-    return hashlib.sha256(b"".join(parts)).hexdigest()[:8]
+    named = sorted(model.state_dict().items())
+    return [float(value) for _, tensor in named for value in tensor.flatten().tolist()]
 
 
 def _flat(model) -> tuple[float, ...]:

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 
 import transformers
 from loop_programs import HEAD, Draw, Program, Setting
-from loop_traces import digest, files, note
+from loop_traces import files, note, numbers
 
 transformers.logging.set_verbosity_error()
 transformers.logging.disable_progress_bar()
@@ -244,7 +244,7 @@ def _recording(hook: str, scope: str):
         job |= {f"logged {name}": float(logs[name]) for name in _OF_JOB if name in logs}
         bits, agreed = {f"logged {name}": value for name, value in logs.items()}, {}
         if hook in ("on_step_end", "on_evaluate"):
-            bits["weights"] = digest(model)
+            bits["weights"] = numbers(model)
         if hook == "on_evaluate":
             agreed["evaluated weights"] = bits["weights"]
         if hook == "on_save":

@@ -64,7 +64,7 @@ _COORDINATOR = {
 }
 _RESTARTS_AFTER = (errors.Expelled, errors.JobStopped, errors.CannotJoin, errors.StateUnavailable)
 _MOST_STARTS = 8
-_IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 TRAINING = "the training"
 """Stands for the weights, and for every value that follows from them."""
 _LINE = re.compile(rf"{re.escape(FILE)}:(\d+)")
@@ -211,7 +211,7 @@ class Job(logging.Handler):
         self.host = Host(
             seed=history.seed, limit_s=200.0, min_islands=history.islands, **_COORDINATOR
         )
-        with tempfile.TemporaryDirectory(dir=_IN_MEMORY) as folder, self.host:
+        with tempfile.TemporaryDirectory(dir=IN_MEMORY) as folder, self.host:
             self._folder, patch = Path(folder), self.host.scheduler.patch
             patch.setattr(logger, "handlers", [self])
             patch.setattr(logger, "propagate", False)

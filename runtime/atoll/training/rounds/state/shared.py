@@ -327,6 +327,7 @@ class RoundState(JobState):
 
         `{"position": position()}` goes on from the model's own parameters instead. In place of the
         position it may hold the number of steps that the model has had, and "epoch" their epochs.
+        A trainer gives "pass" instead: its epoch, and the range of samples that it has left in it.
         """
         if isinstance(position := state.get("position"), int):
             self.round = -(-position // self.script_steps)
@@ -335,7 +336,10 @@ class RoundState(JobState):
                 raise errors.MisuseError(
                     f'the "epoch" of resume_from counts finished epochs, and cannot be {epochs!r}'
                 )
-            earlier = Earlier(self.round, epochs)
+            earlier = Earlier(self.round, epochs, "pass" in state)
+            if earlier.is_in_ledger:
+                epoch, first, end = state["pass"]
+                self.ledger = replace(self.ledger, epoch=epoch, pool=((first, end),))
             self.progress_state = replace(self.progress_state, done=Work(position), earlier=earlier)
             return
         if position is not None:

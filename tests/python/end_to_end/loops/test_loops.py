@@ -75,7 +75,7 @@ def untrained(trace):
 
 BUGS = {
     "one island: hooks": (1, without("backward")),
-    "one island: weights": (1, in_event("backward", "bits", weights="other")),
+    "one island: weights": (1, in_event("backward", "bits", weights=[0.0])),
     "one island: sync_gradients": (1, in_event("backward", "own", sync_gradients=False)),
     "events": (2, without("epoch")),
     "learning rate": (2, in_event("step", "job", **{"learning rate": 0.004})),

@@ -11,7 +11,10 @@ from torch.utils.data import DataLoader, IterableDataset
 import atoll
 from atoll.data.ranks import WHOLE
 from atoll.trainers.loaders import data_of
-from atoll.trainers.rounds import TrainerRounds
+from atoll.trainers.loop.job_loop import JobLoop
+from atoll.trainers.loop.joining import Choice, Training
+from atoll.trainers.loop.records import Batch
+from atoll.trainers.loop.schedules import Schedule
 from in_memory.host import Host
 
 STEP_S = 0.05
@@ -28,20 +31,20 @@ def trained(rows, length, *, divide=True, saves=lambda island, steps: False, **o
 
     def train(island):
         model, settings = torch.nn.Linear(1, 1), host.settings | {"island": island}
-        rounds = TrainerRounds(
-            atoll.DiLoCo, rounds=None, settings=settings, options=options, divide=divide
-        )
+        loop = JobLoop(Choice(atoll.DiLoCo, settings=settings, options=options, divide=divide))
         data = data_of(DataLoader(rows, 4), WHOLE, accumulate=1, seed=0)
-        rounds.begin(model, torch.optim.SGD(model.parameters()), data=data, **length)
-        while not rounds.over:
-            for batch in rounds.batches():
-                time.sleep(STEP_S)
-                sizes[rounds.steps_done] += len(batch)
-                rounds.step(None)
-                if saves(island, rounds.method.steps_taken):
-                    rounds.commit()
-        rounds.end(model, loss=1.0)
-        ends[island] = rounds.method.round
+        inner = torch.optim.SGD(model.parameters())
+        loop.begin(Training(model=model, optimizer=inner, data=data, **length))
+        while not loop.now.is_over:
+            for record in loop.records(loop.now.epoch):
+                if isinstance(record, Batch):
+                    time.sleep(STEP_S)
+                    sizes[loop.now.steps] += len(record.value)
+                    loop.step(None)
+                    if saves(island, loop.method.steps_taken):
+                        loop.commit()
+        loop.end(model, loss=1.0)
+        ends[island] = loop.method.round
 
     with Host(min_islands=2, form_settle_s=0.0, limit_s=20.0) as host:
         threads = [threading.Thread(target=train, args=(one,), daemon=True) for one in "ab"]
@@ -79,12 +82,15 @@ def test_a_schedule_that_keep_names_resumes_where_the_job_has_it(tmp_path):
         inner = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 1.0)
         schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
         options = {"sync_every": 2, "keep": {"schedule": schedule}}
-        rounds = TrainerRounds(atoll.DiLoCo, rounds=None, settings=settings, options=options)
-        rounds.begin(model, inner, steps=steps, schedules=[schedule])
-        while not rounds.over:
+        loop = JobLoop(Choice(atoll.DiLoCo, settings=settings, options=options))
+        in_use = [Schedule(schedule)].copy
+        loop.begin(Training(model=model, optimizer=inner, steps=steps, schedules=in_use))
+        loop.enter(0)
+        while not loop.now.is_over:
+            loop.before_step()
             rates.append(inner.param_groups[0]["lr"])
             inner.step()
             schedule.step()
-            rounds.step(None)
-        rounds.end(model)
+            loop.step(None)
+        loop.end(model)
     assert rates == [0.5**step for step in range(8)]

@@ -1,0 +1,45 @@
+"""The records that the job's data loop yields, to `Session.batches` and to trainers alike. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True)
+class StepShape:
+    """An island's step: its `samples`, and the `batches` that each process gets, of which one has
+    the number `index`. The island's share of the round has so many `steps`, and this is `number`.
+    """
+
+    samples: int = 0
+    batches: int = 1
+    index: int = 0
+    number: int = 0
+    steps: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Drawn:
+    """A batch for this process."""
+
+    batch: Any
+    shape: StepShape
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundBegins:
+    """A round of the pass `epoch` follows.
+
+    Attributes:
+        trains: Whether the island has samples in it.
+        ends_pass: Whether it has the pass's last samples, unless some are lost.
+        parts: For each of the island's steps of a divided batch, the samples that older islands
+            have in it, and those of all islands.
+    """
+
+    epoch: int
+    trains: bool = False
+    ends_pass: bool = False
+    parts: Sequence[Sequence[int]] = ()

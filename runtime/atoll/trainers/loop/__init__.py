@@ -1,0 +1,10 @@
+"""The job loop as a trainer sees it.
+
+records      what the loop tells an adapter
+count        the job's steps and epochs, as a pure state machine
+job_loop     draws the batches, takes the steps, and ends the job
+feeding      reads the records of the job's data, as `Session.batches` does
+joining      makes the method, and fits the trainer's data to the job
+schedules    keeps the trainer's schedules at the count
+engine       all that these know of the round engine
+"""

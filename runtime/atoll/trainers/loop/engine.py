@@ -1,0 +1,183 @@
+"""All that the job loop knows of the round engine.
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from atoll.data import ledger as ledgers
+from atoll.data.shards.ledger import all_items
+from atoll.trainers.loaders import gathered
+from atoll.trainers.loop.count import Job
+from atoll.trainers.loop.records import Round
+from atoll.training.job.resuming import changed_on_resume
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll.control.progress.counts import Counted
+    from atoll.control.progress.state import ProgressState
+    from atoll.methods.method import Method
+
+
+class Engine:
+    """Wraps a method that has joined. A small island's passes each call on to all its peers."""
+
+    def __init__(self, method: Method, counted: Callable[[], Counted | None], stride: int) -> None:
+        self.method: Any = method
+        self._rounds, self._stride = method.rounds, stride
+        self.session = self._rounds.session
+        method._counted = lambda: (
+            own if (own := counted()) and (own.is_idle or self.steps_in_round) else None
+        )
+        self._rounds.checks.outliers.set_stride(stride)
+
+    # --- the job ----------------------------------------------------------------------------------
+
+    def job(self, epoch: int) -> Job:
+        """Describes the job to a count that is in this epoch."""
+        controller = self._rounds.controller
+        ledger, is_apart = controller.ledger, self.progress.earlier.is_apart
+        roster, division = ledger.roster, ledger.division
+        if roster is None:
+            return Job(progress=controller.position, is_leaving=self.session.leaving)
+        steps, samples = (1, division.size) if division else ledgers.pace(ledger)
+        is_steered = roster.first_epoch is not None
+        is_as_alone = division is not None and division.size == division.plan.batch_size
+        is_as_alone &= len(roster.sites) == 1 and not is_apart
+        return Job(
+            progress=controller.position,
+            pass_samples=roster.samples,
+            pass_steps=roster.samples * steps / samples if samples else roster.pass_steps,
+            last_step=0 if is_apart or epoch != ledger.epoch else ledgers.last_step(ledger),
+            is_as_alone=is_as_alone and (is_steered or not (division and division.has_departed)),
+            is_steered=is_steered,
+            is_leaving=self.session.leaving,
+        )
+
+    @property
+    def progress(self) -> ProgressState:
+        return self._rounds.controller.progress_state
+
+    @property
+    def round(self) -> Round:
+        rounds = self._rounds
+        return Round(
+            number=rounds.running,
+            closed=rounds.controller.round,
+            share=rounds.turn,
+            steps=rounds.sync_every * self._stride,
+            has_share=rounds.has_share,
+            ends=self.steps_in_round + 1 >= rounds.due,
+            is_alone=self.islands == 1,
+        )
+
+    @property
+    def islands(self) -> int:
+        return max(1, self._rounds.controller.islands)
+
+    @property
+    def steps_in_round(self) -> int:
+        return self._rounds.tally.steps_in_round
+
+    @property
+    def has_one_model(self) -> bool:
+        return self._rounds.has_ledger
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the job has yet to commit a round."""
+        return self._rounds.round <= self.progress.earlier.rounds
+
+    @property
+    def why_no_stream(self) -> str:
+        return self._rounds.exchange.why_no_stream
+
+    @property
+    def has_released_stream(self) -> bool:
+        return self._rounds.shared.stream.is_released
+
+    @property
+    def is_script_changed(self) -> bool:
+        """Whether the job has just resumed with other settings."""
+        shared = self._rounds.shared
+        return bool(changed_on_resume(shared.progress_state, shared.round))
+
+    def position(self) -> dict[str, Any]:
+        return self._rounds.shared.position()
+
+    def stream_mark(self) -> int | None:
+        roster = self.method.ledger.roster
+        if not (reader := roster and roster.reader(self.session.peer_id)):
+            return None
+        (ledger,) = self._rounds.shared.stream.sources[roster.sources_of(reader.site)]
+        marks = (getattr(item, "mark", None) for item in all_items(ledger))
+        at = min((mark.at if mark else 0 for mark in marks), default=0)
+        return int(at // (reader.plan.size // reader.plan.parts))  # The marks may count rows.
+
+    def finish_with_others(self, rounds: int | None) -> None:
+        """Sits out rounds until the longest loader has ended, or no island has trained in one."""
+        method, before = self.method, -1
+        while self.has_one_model and method.running < (rounds or math.inf):
+            method.wait_for_ops()
+            steps = method.progress.steps
+            is_last = self.islands == 1 or 0 < self._rounds.controller.longest_run <= steps
+            if is_last or before == steps or any(gathered(self.session.leaving)):
+                break
+            before = steps
+            method.end_round()
+
+    # --- the trainer's state ----------------------------------------------------------------------
+
+    @property
+    def lacks_kept(self) -> bool:
+        """Whether the island has yet to get the job's kept objects, and sits the round out."""
+        return self._rounds.server.kept_sync.is_missing and not self._rounds.has_share
+
+    def take_known_kept(self) -> None:
+        self._rounds.server.kept_sync.seed(None)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the trainer's present state belongs to a round's end. An exchange that overlaps
+        with training ends its round some steps into the next."""
+        rounds = self._rounds
+        has_ended = rounds.round > rounds.running or not self.steps_in_round
+        is_saved = self.method.rounds_feed.saved.open_round.is_saved
+        return bool(has_ended or is_saved or self.session.wind_down.has_halted)
+
+    def declare(self, schedules: Sequence[object], wrappers: Sequence[object]) -> None:
+        """Names the trainer's schedules, and the objects around them that its script holds."""
+        loop = self._rounds.script.loop
+        loop.following.declare(schedules)
+        for wrapper in wrappers:
+            loop.state.leave_alone(wrapper)
+
+    # --- the model --------------------------------------------------------------------------------
+
+    @property
+    def model(self) -> torch.nn.Module:
+        return self._rounds.script.model
+
+    @property
+    def trained(self) -> Collection[str]:
+        """The names of the parameters that the job trains, whether or not they are frozen now."""
+        return self._rounds.shared.layout.trained
+
+    def restore_model(self) -> None:
+        getattr(self.method, "restore_model", self.method.rounds_feed.restore_model)()
+
+    @contextlib.contextmanager
+    def evaluating(self, *, shows_shared: bool) -> Iterator[None]:
+        self._rounds.script.room.before_evaluation()
+        is_other = shows_shared and self._rounds.schedule.overlaps
+        with self.method.shared_weights() if is_other else contextlib.nullcontext():
+            yield
+
+    def after_write(self) -> None:
+        self._rounds.script.copies.after_write()

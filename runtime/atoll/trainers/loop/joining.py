@@ -1,0 +1,257 @@
+"""Makes the method for a trainer, and fits the trainer's data to the job.
+
+Thread: the user's. All processes of an island make the same calls.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from inspect import signature
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch.distributed as dist
+
+import atoll
+from atoll.data.shards.source import sources_of
+from atoll.data.sites.batches import Steering
+from atoll.data.sites.private import Private, options_of
+from atoll.errors import MisuseError
+from atoll.model.libraries.adalora import pruning_of
+from atoll.restoring.kept import LOADED
+from atoll.storage.checkpoint.peek import stored_method
+from atoll.trainers.loaders import TrainerData, gathered
+from atoll.trainers.loop.thawing import thawed
+from atoll.trainers.state.kept_state import KeptState, Part
+from atoll.training.job.adoption import adopt
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll.control.progress.counts import Counted
+    from atoll.data.shuffle import DrawnSeed
+    from atoll.data.sites.roster import Kind
+    from atoll.methods.method import Method
+    from atoll.session import Session
+    from atoll.system.libraries.overrides import Overrides
+    from atoll.trainers.loop.engine import Engine
+    from atoll.trainers.loop.schedules import Schedule
+
+logger = logging.getLogger(__name__)
+
+Divide = bool | Literal["accumulation"]
+_IF_COMPARED = '; if the loss compares the samples of a batch, set divide="accumulation"'
+_UNDECLARED = Private(wait_s=60.0)
+"""A script that does not know of sites waits only as long as a restart on the spot takes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The arguments of a callback. Making one raises MisuseError if an argument is invalid."""
+
+    method: Callable[..., Method] | None = None
+    rounds: int | None = None
+    private: bool | Private | None = None
+    divide: Divide = True
+    settings: Mapping[str, object] | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        options_of(self.private)
+        if self.rounds is not None and self.rounds < 1:
+            raise MisuseError(f"rounds must be at least 1, not {self.rounds}")
+        if self.divide not in (True, False, "accumulation"):
+            raise MisuseError(f'divide must be True, False or "accumulation", not {self.divide!r}')
+
+    @property
+    def kind(self) -> Callable[..., Method] | None:
+        """The method, unless that is left to atoll."""
+        if self.method is not None or (self.rounds is None and self.options.keys() <= {"project"}):
+            return self.method
+        of_auto, of_diloco = (signature(kind).parameters for kind in (atoll.Auto, atoll.DiLoCo))
+        return atoll.Auto if self.options.keys() & (of_auto.keys() - of_diloco) else atoll.DiLoCo
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Where a trainer stands by itself, as after it has loaded a checkpoint.
+
+    Attributes:
+        stored: The result of `JobLoop.state` in that checkpoint, if a job has saved it.
+        skipped: The steps of `epoch` whose samples it would not train on again.
+        rereads: Whether it would then read the epoch's first samples, and not its last.
+    """
+
+    step: int = 0
+    epoch: int = 0
+    stored: Mapping[str, Any] | None = None
+    skipped: float = 0
+    rereads: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """What an adapter tells the job loop of its trainer.
+
+    Attributes:
+        steps: The optimizer steps that it plans for itself alone; infinity or less than 1 if it
+            cannot know. They are the job's length unless `epochs` is given.
+        data: Its data, or the reason why it keeps its own loader.
+        max_steps: Ends a job of `epochs` early.
+        schedules: Returns those of the moment. Joiners copy the ones that follow a metric.
+        wrappers: The objects around those schedules that a script's own loop holds.
+        keep: Further state, which is added to the script's `keep=`.
+        kept: Its counters and callbacks.
+        place: Keeps its place in its loop, as a part of `kept`.
+        may_train: The parameters that are exchanged although they may be frozen now.
+        counted: Returns what it has counted in the running round.
+    """
+
+    model: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    steps: float
+    data: TrainerData | str = ""
+    epochs: float | None = None
+    max_steps: int | None = None
+    start: Start = field(default_factory=Start)
+    schedules: Callable[[], Sequence[Schedule]] = tuple
+    wrappers: Sequence[object] = ()
+    keep: Mapping[str, object] = field(default_factory=dict)
+    kept: KeptState = field(default_factory=KeptState)
+    place: Part | None = None
+    may_train: Collection[torch.Tensor] = ()
+    counted: Callable[[], Counted | None] = lambda: None
+
+
+def make_method(
+    session: Session,
+    choice: Choice,
+    training: Training,
+    plateaus: Sequence[object],
+    overrides: Overrides,
+) -> tuple[Method, Any]:
+    """Joins the job and loads its parameters into the model. Returns the method, and DeepSpeed's
+    engine if there is one. Errors of the method propagate."""
+    options, kept, model = dict(choice.options), training.kept, training.model
+    given = dict(options.get("keep") or {})
+    own = {id(getattr(value, "scheduler", value)) for value in given.values()}
+    following = {f"schedule {at}": one for at, one in enumerate(plateaus) if id(one) not in own}
+    more = {name: value for name, value in training.keep.items() if id(value) not in own}
+    if more := following | more | kept.keep:
+        options["keep"] = more | given
+    if resumed := training.start.stored or _earlier_run(training):
+        loaded = (*kept.keep, *following) if kept.is_stored or not training.start.stored else ()
+        options.setdefault("resume_from", {**resumed, LOADED: loaded})
+    session.script.note_method(is_trainers=True)
+    kind, frozen = choice.kind or _default_method(session), resumed.get("frozen")
+    with thawed(
+        model, training.may_train, lambda: frozen or session.job_values().get("frozen", ())
+    ):
+        weights, optimizer = adopt(model, training.optimizer)
+        weights.leave_schedule()
+        is_free = weights.can_project and "project" not in options
+        if is_free and (pruning := pruning_of(model, overrides)) is not None:
+            options["project"] = pruning.project
+            if kept.parts:
+                kept.parts["AdaLoRA"] = Part(lambda: {"is_final": pruning.is_final}, pruning.load)
+        return kind(session, model, optimizer, **options), weights.engine
+
+
+def why_not_fed(engine: Engine, data: TrainerData | str, processes: int) -> str:
+    """Says why the job cannot give the trainer its batches, if the job is the reason."""
+    if not engine.has_one_model:
+        return f"the islands of this {type(engine.method).__name__} job keep no common ledger"
+    is_stream = not isinstance(data, str) and sources_of(data.dataset) is not None
+    if is_stream and dist.is_initialized() and dist.get_world_size() != processes:
+        return "these processes read a stream, and `atoll run` has not started them"
+    return engine.why_no_stream if is_stream else ""
+
+
+def for_job(
+    engine: Engine, choice: Choice, data: TrainerData, drawn: DrawnSeed
+) -> tuple[TrainerData, Steering]:
+    """Returns the data as the job reads it. A job that has begun keeps its ways."""
+    if data.released and engine.has_released_stream:
+        data = replace(data.released(), repeats=data.repeats, stride=data.stride)
+    roster, is_new = engine.method.ledger.roster, engine.is_new
+    first = roster.sites[0].data.plan if roster else None
+    divides = bool(choice.divide) and is_new and not engine.method.rounds_feed.why_undivided
+    if divides := bool(first.grain) if first else divides:
+        data = _for_division(data, choice.divide)
+    is_cut = roster and not any(site.data.plan.group for site in roster.sites)
+    if data.ungrouped and is_cut and (divides or data.repeats == data.stride == 1):
+        data = replace(data, dataset=data.ungrouped)
+    private = options_of(choice.private)
+    kind: Kind = "private" if private else "either" if choice.private is None else "shared"
+    if kind == "either" and sources_of(data.dataset) and not data.content:
+        kind = "private"
+        logger.warning(
+            "the loader gives other batches each time it is read, so islands cannot divide it, "
+            "and each reads all of its own; seed it by the epoch if all have the same data"
+        )
+    follows_loader = first.follows_loader if first else is_new
+    shuffle = replace(data.shuffle, drawn=drawn) if data.shuffle and follows_loader else None
+    return data, Steering(
+        kind=kind,
+        options=private or _UNDECLARED,
+        content=data.content,
+        length=data.length,
+        is_trainers=True,
+        divides=divides,
+        cut=data.cut,
+        follows_loader=follows_loader,
+        shuffle=shuffle,
+    )
+
+
+def check_own_loader(choice: Choice, planned: int, why: str, *, warns: bool) -> None:
+    """Raises MisuseError if a trainer cannot keep its own loader."""
+    if not (planned or choice.rounds):
+        raise MisuseError(
+            "the length of the run is unknown; set the trainer's number of steps, or pass rounds="
+        )
+    if (private := options_of(choice.private)) and private.weight is not None:
+        raise MisuseError(
+            "Private(weight=) cannot be used, because "
+            f"{why or 'the trainer keeps its loader'}; leave the weight out"
+        )
+    if why and warns:
+        logger.warning(
+            "%s, so samples are not counted: each island runs all %s steps on its own loader "
+            "and then waits for the others, a restarted one begins its data anew, and islands "
+            "with one unshuffled data set or stream train on the same samples",
+            *(why, planned or "its"),
+        )
+
+
+def _earlier_run(training: Training) -> dict[str, Any]:
+    """Returns the method's `resume_from` for the steps that a trainer has taken without atoll."""
+    start, data = training.start, training.data
+    if not start.step or isinstance(data, str):
+        return {"position": start.step} if start.step else {}
+    given = data.arguments
+    size = given["batch_size"] * given["accumulate"] * given["data_parallel"].count
+    samples = data.length if sources_of(data.dataset) else len(data.dataset)
+    used = min(round(start.skipped * size / data.stride), samples)
+    is_complete = bool(samples) and used == samples
+    left = (0, math.ceil(samples / size) * size - used) if start.rereads else (used, samples)
+    if is_complete or not used:
+        left = (0, 1 << 62)
+    return {"position": start.step, "pass": [start.epoch + is_complete, *left]}
+
+
+def _for_division(data: TrainerData, divide: Divide) -> TrainerData:
+    if divide == "accumulation":
+        data = data.limited(why_whole='of divide="accumulation"')
+    data = data.in_rows or data
+    if not data.cut.why_whole and data.ungrouped:
+        data = replace(data, dataset=data.ungrouped)
+    return replace(data, cut=replace(data.cut, advice=_IF_COMPARED if data.shaped is None else ""))
+
+
+def _default_method(session: Session) -> Callable[..., Method]:
+    """Returns Auto, unless the job was stored with DiLoCo, which was once the default."""
+    is_stored = stored_method(session.settings.checkpoint_url) == "DiLoCo"
+    return atoll.DiLoCo if any(gathered(is_stored)) else atoll.Auto

@@ -1,0 +1,107 @@
+"""What the job loop tells an adapter. All steps are the trainer's optimizer steps. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """The job's clock.
+
+    Attributes:
+        steps: They are fewer than `total_steps` until the job is over.
+        epoch: That of the next batch. It began after `first_step` steps.
+        passes: The epochs so far, with a fraction if the data's length is known.
+        steps_left: An estimate of those in this epoch, or infinity.
+        fraction: The part of the run that is done, if schedules follow that and not the steps.
+        is_as_alone: Whether the job's epochs have the steps that the trainer's have alone.
+        is_over: Whether the job's last round has ended, or this island has decided to leave.
+    """
+
+    steps: int
+    total_steps: int
+    epoch: int
+    first_step: int
+    passes: float
+    steps_left: float
+    fraction: float | None
+    is_as_alone: bool
+    is_over: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """This island's part of a step.
+
+    Attributes:
+        batches: Those of an optimizer step, if the islands divide the batch; otherwise None.
+        repeats: The trainer gets each of the job's batches this many times.
+        arguments: Further arguments of the trainer that change meanwhile.
+        samples: The island's. The job has about `scale` times as many.
+        offset: The part of the job's samples that comes before the island's.
+        ends_epoch: Whether it is the epoch's last, unless samples are lost.
+    """
+
+    batches: int | None = None
+    repeats: int = 1
+    arguments: Mapping[str, int] = field(default_factory=dict)
+    samples: int = 0
+    scale: float = 1.0
+    offset: float = 0.0
+    ends_epoch: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """A batch for this process. It is number `index` of the island's part of the `step`."""
+
+    value: Any
+    index: int
+    step: Step
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The trainer has got the job's state, which is from this `phase` of a step in `epoch`. It must
+    do the rest of that step. `stops` says that a callback had asked to stop."""
+
+    phase: str
+    epoch: int
+    stops: bool
+
+
+@dataclass(frozen=True, slots=True)
+class EpochEnded:
+    """The job has no more samples of the trainer's epoch."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stopped:
+    """The job has ended within the trainer's epoch, or this island leaves."""
+
+
+Record = Batch | Restored | EpochEnded | Stopped
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Round:
+    """The round in which the island trains, for an adapter that counts something with the job.
+
+    Attributes:
+        closed: The rounds that the job has counted.
+        share: Changes whenever the island begins another data share.
+        has_share: Whether it has one in this round. A joiner has none at first.
+        ends: Whether the next step is its last.
+        is_alone: Whether no other island has a share.
+    """
+
+    number: int
+    closed: int
+    share: int
+    steps: int
+    has_share: bool
+    ends: bool
+    is_alone: bool
