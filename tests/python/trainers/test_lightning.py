@@ -104,21 +104,31 @@ def warm_up_and_plateau(optimizer, epochs):
     ]
 
 
+FIRST_RUNS = [
+    (cosine_by_step, {"epochs": 3, "stops_at": 15}),
+    (cosine_by_step, {"epochs": 2}),
+    (cosine_by_epoch, {"epochs": 2}),
+    (warm_up_and_plateau, {"epochs": 3, "stops_at": 25}),
+]
+
+
 @pytest.mark.full
-@pytest.mark.parametrize("resume", [None, "last.ckpt"])
-@pytest.mark.parametrize(
-    ("make", "first"),
-    [
-        (cosine_by_step, {"epochs": 3, "stops_at": 15}),
-        (cosine_by_step, {"epochs": 2}),
-        (cosine_by_epoch, {"epochs": 2}),
-        (warm_up_and_plateau, {"epochs": 3, "stops_at": 25}),
-    ],
-)
-def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make, first, resume):
+@pytest.mark.parametrize(("make", "first"), FIRST_RUNS)
+def test_a_run_from_the_trainers_checkpoint_has_the_rates_that_it_has_alone(tmp_path, make, first):
+    rates = []
+    for folder, is_plain in ((tmp_path / "job", False), (tmp_path / "plain", True)):
+        rates_in(folder, make, **first, is_plain=is_plain)
+        rates.append(rates_in(folder, make, epochs=4, resume="last.ckpt", is_plain=is_plain))
+    assert rates[0] == pytest.approx(rates[1])
+    assert len(rates[0]) >= 10
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("make", "first"), FIRST_RUNS)
+def test_a_resumed_or_longer_run_has_the_rates_of_an_unbroken_one(tmp_path, make, first):
     """These schedules compute a rate from the one before, which the checkpoints have too."""
     before = rates_in(tmp_path, make, **first)
-    after = rates_in(tmp_path, make, epochs=3, resume=resume)
+    after = rates_in(tmp_path, make, epochs=3)
     unbroken = rates_in(tmp_path, make, epochs=3, is_plain=True)
     assert after == pytest.approx({step: unbroken[step] for step in range(len(before), 30)})
 

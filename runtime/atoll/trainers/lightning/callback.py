@@ -341,6 +341,8 @@ class _Fit:
 
     def _hand_over(self) -> None:
         """An epoch without gradients, as that of SWA's statistics, is Lightning's own."""
+        if not self._loop.round.is_alone:  # Its one step would take each island's last gradient.
+            self._module.zero_grad()
         edited = self._loop.copy_of(self._module)
         with self._loop.session.draws.unless_switched():
             self.end()

@@ -32,7 +32,7 @@ class Epochs:
         self._trainer, self._job, self._overrides = trainer, loop, overrides
         self._fit, self._loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._batches = self._loop.batch_progress
-        self._alone = self._accumulate = trainer.accumulate_grad_batches
+        self._alone = self._accumulate = self._of_job = trainer.accumulate_grad_batches
         self._shown = self._first_step = trainer.global_step  # in the job's steps
         self.validated_at = self._ahead_at = -1
         self._batch, self._first = Batch(None, 0, Step()), 0  # the number of its step's first
@@ -55,9 +55,16 @@ class Epochs:
             ready = self._batches.current.ready + jump * self._alone
             ready = self._first if jump == -1 else ready
             self._count_to(int(min(ready, self._fit.max_batches) if now.is_as_alone else ready))
-        self._is_held = jump < 0
+        if jump == -1 and self._is_fed and not self._is_held:  # Its logs keep the step's number.
+            self._is_held = True
+            self._loop._batches_that_stepped += 1
         if self._is_fed and not now.is_as_alone and now.epoch == self._trainer.current_epoch:
             self._estimate_length(now)
+
+    def _release(self) -> None:
+        """Call it when Lightning has ended a step that was taken back."""
+        self._loop._batches_that_stepped -= self._is_held
+        self._is_held = False
 
     def put_at(self, epoch: int, now: Position) -> None:
         """Begins at the job's place, and not where Lightning's own checkpoint would."""
@@ -154,20 +161,21 @@ class Epochs:
     def _follow_accumulation(self) -> None:
         """A callback may change it between two steps."""
         self._put_back_accumulation()
-        if (wanted := self._trainer.accumulate_grad_batches) != self._alone:
-            self._alone = self._accumulate = wanted
-            self._job.accumulate(wanted)
+        if self._alone != self._of_job:
+            self._of_job = self._alone
+            self._job.accumulate(self._alone)
 
     def _put_back_accumulation(self) -> None:
         if self._trainer.accumulate_grad_batches == self._accumulate:
             self._trainer.accumulate_grad_batches = self._alone
-        self._accumulate = self._alone
+        self._accumulate = self._alone = self._trainer.accumulate_grad_batches
 
     def _before(self, batch: Batch) -> None:
         """Runs before Lightning counts the batch."""
         self._batch, step, self._is_advanced = batch, batch.step, False
         if not batch.index:
             self.show(self._job.now)
+            self._release()
             self._first = self._batches.current.ready
         own, is_endless = step.batches or self._span, self._fit.max_batches == math.inf
         is_other = own > self._span if is_endless else own != self._span
@@ -277,7 +285,8 @@ class Epochs:
         """Does what Lightning would have done after the last batch, had it known."""
         trainer, loop, now = self._trainer, self._loop, self._job.now
         self.show(now)
-        self._is_changed = self._is_held = False
+        self._release()
+        self._is_changed = False
         if is_whole:
             self._confirm_end()
         else:
@@ -290,6 +299,7 @@ class Epochs:
     def before_end(self) -> None:
         """Call it when Lightning has left its loop over an epoch."""
         self._put_back_accumulation()
+        self._release()
         if self._is_unsure:  # The module has skipped the last batch.
             self._confirm_end()
 
@@ -343,6 +353,8 @@ class Epochs:
             _set_counts(self._fit.epoch_progress, epoch, epoch)
             self._job.enter(epoch)
             self._fit.on_advance_start()
+        self._release()
+        self._put_back_accumulation()
         set_step(self._loop, step)
         _set_counts(self._batches, *values["batches"])
         self._first_step, self.validated_at = values["validated"]

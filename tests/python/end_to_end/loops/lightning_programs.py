@@ -173,6 +173,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
     made = resume and draw("made", "alone", "in a job", p=0.4)
     stop = not resume and draw("stop", "", "on_train_batch_end", "on_train_epoch_end", p=0.12)
     skips, drop_last = draw("skip", False, True, p=0.06), draw("drop_last", False, True, p=0.12)
+    skips &= not setting.loses_samples  # After a changed epoch, further steps get numbers.
     limit = draw("limit_train_batches", None, 2 * accumulate + 1, 0.75, p=0.15)
     length = "epochs" if is_swa else draw("length", "epochs", "steps", "both", p=0.3)
     is_cut = bool(stop == "on_train_batch_end" or skips or length != "epochs" or resume == "inside")
@@ -190,7 +191,8 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         flags["max_steps"] = 3 * steps_an_epoch + draw("more_steps", 0, -1, 1, p=0.6)
     flags["log_every_n_steps"] = draw("log_every_n_steps", 50, 1, 2, 3, p=0.5)
     flags["gradient_clip_val"] = None if is_manual else draw("clip", None, 2.0, p=0.12)
-    flags["reload_dataloaders_every_n_epochs"] = draw("reload", 0, 1, 2, p=0.06)
+    reloads = draw("reload", 0, 1, 2, p=0.06)  # An island that enters then decides by itself.
+    flags["reload_dataloaders_every_n_epochs"] = reloads * (setting.is_single or not setting.faults)
     if validates := draw("validation", True, False):
         interval = draw("val_check_interval", None, 0.5, min(batches, accumulate + 1), p=0.3)
         every = draw("check_val_every_n_epoch", 1, 2, None)
@@ -221,7 +223,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         and not (is_manual or skips)
         and draw("accumulation_grows", False, True, p=0.08)
     ):
-        callbacks.append("GradientAccumulationScheduler({1: 2})")
+        callbacks.append("GradientAccumulationScheduler({1: 2})" * (not setting.loses_samples))
     schedules = ["step", "epoch"] if weights == "finetuning" else usable(_SCHEDULES)
     schedule = draw("schedule", "", *["step"] if is_manual else schedules, p=0.6)
     if logs := draw("logs", "", *_LOGS, p=0.3):
@@ -340,6 +342,8 @@ def _record(owner: str, hook: str, trainer: pl.Trainer, arguments: tuple) -> Non
         job["files"] = files()
     if owner == "callback" and hook in ("on_train_batch_end", "on_train_epoch_end", "on_fit_end"):
         bits["weights"] = numbers(trainer.lightning_module)
+    if owner == "callback" and hook == "on_train_epoch_end":
+        agreed["weights"] = bits["weights"]
     place = trainer.current_epoch, trainer.global_step
     note(f"{owner}.{hook}", *place, scope, job=job, own=own, bits=bits, agreed=agreed)
 

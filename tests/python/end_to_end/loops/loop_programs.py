@@ -54,6 +54,10 @@ class Setting:
     """The arguments of atoll's callback, as text."""
 
     @property
+    def loses_samples(self) -> bool:
+        return not self.is_single and any(kind != "join" for kind, _ in self.faults)
+
+    @property
     def is_single(self) -> bool:
         return self.islands == 1 and all(kind != "join" for kind, _ in self.faults)
 

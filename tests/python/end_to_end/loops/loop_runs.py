@@ -50,7 +50,7 @@ def in_job(program: Program, setting: Setting, root: Path, pauses: int, say=None
             return first
     last = "abc"[setting.islands - 1]
     # Until it has stored a round, a restart cannot tell that checkpoint from one of its own.
-    least = pauses // 3 * (program.first_part == "in a job")
+    least = pauses // 2 * (program.first_part == "in a job")
     faults = [
         Fault(kind=kind, at=max(least, int(part * pauses)), island=last if number else "a")
         for number, (kind, part) in enumerate(setting.faults)

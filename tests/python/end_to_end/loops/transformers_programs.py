@@ -125,6 +125,8 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
     resume = draw("resume", "", "end", "epoch", "inside", p=0.25)
     made = resume and draw("made", "alone", "in a job", p=0.4)
     flag = not resume and draw("callback_sets", "", *_FLAGS, p=0.3)
+    if flag == "epoch_stop" and setting.loses_samples:  # Further steps would get numbers.
+        flag = ""
     by_steps = draw("length", "epochs", "steps", p=0.3) == "steps"
     epochs = 3 if by_steps else draw("epochs", 3, 4, 2.5, 3.2, p=0.5)
     evaluates = draw("eval_strategy", "no", "epoch", "steps", p=0.7)
