@@ -32,7 +32,7 @@ class Epochs:
         self._trainer, self._job, self._overrides = trainer, loop, overrides
         self._fit, self._loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._batches = self._loop.batch_progress
-        self._alone = self._accumulate = self._of_job = trainer.accumulate_grad_batches
+        self._alone = self._accumulate = trainer.accumulate_grad_batches
         self._shown = self._first_step = trainer.global_step  # in the job's steps
         self.validated_at = self._ahead_at = -1
         self._batch, self._first = Batch(None, 0, Step()), 0  # the number of its step's first
@@ -136,7 +136,8 @@ class Epochs:
             self._count_to(self._first)
         while job.is_behind or not self._fit._skip_backward:
             if self._batch.index + 1 >= (self._batch.step.batches or 0) and not job.is_behind:
-                self._follow_accumulation()
+                self._put_back_accumulation()
+                job.accumulate(self._alone)  # A callback may have changed it.
                 if self._validate_ahead() and self._loop.done:
                     return
             match record := next(records):
@@ -157,13 +158,6 @@ class Epochs:
         for batch, *_ in self._own_fetcher:
             self._fetcher.done = self._own_fetcher.done
             yield batch
-
-    def _follow_accumulation(self) -> None:
-        """A callback may change it between two steps."""
-        self._put_back_accumulation()
-        if self._alone != self._of_job:
-            self._of_job = self._alone
-            self._job.accumulate(self._alone)
 
     def _put_back_accumulation(self) -> None:
         if self._trainer.accumulate_grad_batches == self._accumulate:

@@ -571,8 +571,10 @@ class JobLoop:
         self.session.draws.leave(f"pass {self._count.epoch}")  # A hook may draw the next data.
 
     def accumulate(self, batches: int) -> None:
-        """Has the job's steps take another number of the trainer's batches from now on."""
+        """Has the job's steps take so many of the trainer's batches from now on. Idempotent."""
         assert self._feeding is not None
+        if batches == self._feeding.data.arguments["accumulate"]:
+            return
         self.commit()
         self.session.ask_job(first_epoch=self._count.epoch)
         if not self._count.is_over:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     import torch
 
     from atoll.control.progress.counts import Counted
+    from atoll.data.plan import Plan
     from atoll.data.shuffle import DrawnSeed
     from atoll.data.sites.roster import Kind
     from atoll.methods.method import Method
@@ -183,6 +184,8 @@ def for_job(
     is_cut = roster and not any(site.data.plan.group for site in roster.sites)
     if data.ungrouped and is_cut and (divides or data.repeats == data.stride == 1):
         data = replace(data, dataset=data.ungrouped)
+    if roster and roster.first_epoch is not None and (division := engine.method.ledger.division):
+        data = _with_accumulation_of(division.plan, data)
     private = options_of(choice.private)
     kind: Kind = "private" if private else "either" if choice.private is None else "shared"
     if kind == "either" and sources_of(data.dataset) and not data.content:
@@ -240,6 +243,14 @@ def _earlier_run(training: Training) -> dict[str, Any]:
     if is_complete or not used:
         left = (0, 1 << 62)
     return {"position": start.step, "pass": [start.epoch + is_complete, *left]}
+
+
+def _with_accumulation_of(plan: Plan, data: TrainerData) -> TrainerData:
+    """A callback has perhaps changed the job's accumulation, and will change this trainer's."""
+    given = data.arguments
+    if plan.batch_size != given["batch_size"] * given["data_parallel"].count * plan.accumulate:
+        return data
+    return replace(data, arguments={**given, "accumulate": plan.accumulate})
 
 
 def _for_division(data: TrainerData, divide: Divide) -> TrainerData:

@@ -271,7 +271,8 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         flags=", ".join(f"{name}={value}" for name, value in flags.items()),
         method=setting.method,
         held_out="DataLoader(TensorDataset(*data[:4]), 4)" if validates else None,
-        facts=_WEIGHTS.get(weights, ["", ""])[1],
+        # Unless a validation has cleared it, Lightning ends SWA with a step on an old gradient.
+        facts=_WEIGHTS.get(weights, ["", ""])[1] * (validates or not is_swa),
         main=main,
     )
     return Program(
