@@ -110,6 +110,8 @@ def test_unsupported_settings_are_refused():
 def test_a_resumed_trainer_ends_at_its_last_step():
     trainer = on_island(Trainer, sync_every=10)(config_of(100))
     trainer.step = 30
+    for schedule in [*trainer.lr_schedulers] * 30:  # A checkpoint has them too.
+        schedule.step()
     trainer.train()
     assert trainer.rates == pytest.approx([0.5 / (1 + step) for step in range(30, 100)])
 
