@@ -115,6 +115,7 @@ class AtollCallback(TrainerCallback):
             place=epochs.place,
             may_train=may_train(model, optimizer, self._trainable),
             counted=epochs.counts.report,
+            follow=epochs.trl.follow_job if epochs.trl.has_reference else None,
         )
         loop.begin(training)
         handler = trainer.callback_handler

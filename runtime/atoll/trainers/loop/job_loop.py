@@ -213,6 +213,7 @@ class JobLoop:
         planned = int(training.steps) if 1 <= training.steps < math.inf else 0
         self._count = Count(planned=planned, job_steps=planned, rounds=self.choice.rounds)
         self._feeding, self.last_step, self.phase, self._epoch = None, Step(), "between", 0
+        self._follow_job = training.follow
         self._last_sums: list[float] | None = None
         self._losses: list[torch.Tensor | None] = []  # of the steps that the method has not seen
         self._committed_at, self._entries, self._is_cut_short = -1, -1, False
@@ -499,6 +500,10 @@ class JobLoop:
             self._finish()
         elif isinstance(record, RoundBegins):
             self._note(record)
+            if self._follow_job is not None:
+                self._follow_job()
+                if not record.trains:  # Two results would otherwise arrive at once.
+                    self.engine.method.wait_for_ops()
         return record if isinstance(record, Drawn) else None
 
     def _round_ended(self) -> None:

@@ -108,6 +108,7 @@ class Training:
         place: Keeps its place in its loop, as a part of `kept`.
         may_train: The parameters that are exchanged although they may be frozen now.
         counted: Returns what it has counted in the running round.
+        follow: Is called after each round's result has arrived, also if the island sits it out.
     """
 
     model: torch.nn.Module
@@ -124,6 +125,7 @@ class Training:
     place: Part | None = None
     may_train: Collection[torch.Tensor] = ()
     counted: Callable[[], Counted | None] = lambda: None
+    follow: Callable[[], None] | None = None
 
 
 def make_method(

@@ -72,6 +72,10 @@ class TrlState:
             trainer._step += -trainer._step % repeats
             trainer._buffered_inputs = []
 
+    @property
+    def has_reference(self) -> bool:
+        return self._reference is not None
+
     def follow_job(self) -> None:
         """Call it after steps too, since the island may have no part in the job's next one."""
         if self._reference is not None and not self._loop.is_behind:
