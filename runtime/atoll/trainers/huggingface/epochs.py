@@ -344,7 +344,7 @@ class Epochs:
             setattr(control, f"should_{name}", name in self._place["due"])
         control.should_training_stop = restored.stops or now.is_over
         self._show(now, has_stepped=now.steps > now.first_step or now.epoch > self._epoch)
-        if restored.phase == "step" and self._place["place"][1] >= now.steps:
+        if restored.phase == "step" and self._place["place"][-1] > now.steps:
             self._loop.before_step()  # The job may have taken that step back.
         if restored.phase == "step":
             self._is_repeating = True
