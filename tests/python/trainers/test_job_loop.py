@@ -1,5 +1,7 @@
 """The loop that all trainers share, without their libraries, alone and on two islands in memory."""
 
+import itertools
+import math
 import threading
 import time
 from collections import Counter
@@ -10,6 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import atoll
 from atoll.data.ranks import WHOLE
+from atoll.errors import NotFinite
 from atoll.trainers.loaders import data_of
 from atoll.trainers.loop.job_loop import JobLoop
 from atoll.trainers.loop.joining import Choice, Training
@@ -94,3 +97,22 @@ def test_a_schedule_that_keep_names_resumes_where_the_job_has_it(tmp_path):
             loop.step(None)
         loop.end(model)
     assert rates == [0.5**step for step in range(8)]
+
+
+@pytest.mark.parametrize("rows", [8, 20, 64])
+def test_a_model_that_keeps_becoming_nan_ends_the_job(rows):
+    """The samples of such a round come again, with empty rounds between them."""
+    loop, model = JobLoop(Choice(settings={"metrics_port": -1})), torch.nn.Linear(1, 1)
+    data = data_of(DataLoader(range(rows), 8), WHOLE, accumulate=1, seed=0)
+    inner = torch.optim.SGD(model.parameters())
+    loop.begin(Training(model=model, optimizer=inner, steps=0, epochs=1, data=data))
+
+    def train():
+        for record in itertools.islice(loop.records(0), 200):
+            if isinstance(record, Batch):
+                model.weight.data.fill_(math.nan)
+                loop.step(None)
+
+    with pytest.raises(NotFinite) as raised:
+        train()
+    loop.end(model, raised.value)

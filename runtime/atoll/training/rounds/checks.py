@@ -70,7 +70,9 @@ class OpChecks:
     ) -> None:
         """Counts an op's faults. `launched` is the index of the next op."""
         self.outliers.absorb(staged, exchanged, agreement, launched=launched)
-        if not staged.late:
+        if not staged.late and (
+            exchanged.refused or staged.weight > 0
+        ):  # An idle round tells nothing.
             self.integrity.count(exchanged.refused)
 
     def must_reset_model(self, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
