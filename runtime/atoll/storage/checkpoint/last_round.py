@@ -177,15 +177,25 @@ class LastRound:
                 return
 
     def _try(self, committed: Committed, place: Place, done: threading.Event) -> None:
-        try:
-            problem = self._store_part(committed, place)
-            done.set()  # Partners that only wait must not keep each other waiting.
-            if not problem and committed.stored_at is place:
-                problem = _wait_until_whole(committed, place)
-        except Exception as error:  # noqa: BLE001 - a driver or a device may raise anything
-            problem = error_text(error)
+        """A server may be restarting, so it gets `stall_s` if no location comes after it."""
+        root, problem = place.shared.root, self._try_once(committed, place, done)
+        may_wait = place is committed.places[-1] and not root.reads_are_cheap
+        until_s = time.monotonic() + self.stall_s * may_wait
+        while problem and time.monotonic() < until_s:
+            place.shared.progress.begin()
+            time.sleep(marks.beat_s(root))
+            problem = self._try_once(committed, place, done)
         if problem:
-            committed.problems[place.shared.root.url] = problem
+            committed.problems[root.url] = problem
+
+    def _try_once(self, committed: Committed, place: Place, done: threading.Event) -> str:
+        try:
+            if problem := self._store_part(committed, place):
+                return problem
+            done.set()  # Partners that only wait must not keep each other waiting.
+            return _wait_until_whole(committed, place) if committed.stored_at is place else ""
+        except Exception as error:  # noqa: BLE001 - a driver or a device may raise anything
+            return error_text(error)
 
     def _store_part(self, committed: Committed, place: Place) -> str:
         """Takes steps 1 and 2 at one location. Returns why they failed, or ""."""
