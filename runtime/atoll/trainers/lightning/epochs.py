@@ -221,7 +221,7 @@ class Epochs:
             if not (self._loop.done or self._job.now.is_over):
                 self._validate()
                 self._ahead_at = step
-        return self._ahead_at == step
+        return bool(self._ahead_at == step)
 
     def _due_between(self, first: float, last: float) -> int:
         """Counts the validations between two batches, given as distances from the present one."""

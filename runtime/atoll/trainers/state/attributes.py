@@ -92,7 +92,8 @@ def masks(model: torch.nn.Module) -> Part:
                 own[name].copy_(values.get(name, torch.ones(())))
             else:
                 module = model.get_submodule(prefix)
-                prune.custom_from_mask(module, tensor, values[name].to(getattr(module, tensor)))
+                mask = values[name].to(getattr(module, tensor))
+                prune.custom_from_mask(module, tensor, mask)  # type: ignore[no-untyped-call]
 
     return Part(found, load, may_be_large=True)
 
