@@ -75,12 +75,10 @@ class Unedited:
         is_over, is_restarted = session.training.is_over, bool(session.settings.restart)
         self._publishes = is_restarted if is_over else session._is_oldest
 
-    def _end(
-        self, end: Callable[..., float], model: Any, error: object = None, **kwargs: Any
-    ) -> float:
+    def _end(self, end: Callable[..., float], error: object = None, **kwargs: Any) -> float:
         rounds = self._rounds
         session = rounds.session if rounds is not None and rounds.is_training else None
-        loss = end(model, error, **kwargs)
+        loss = end(error, **kwargs)
         if session is not None and error is None:
             session._end_script_if_cut_short()
             self._publishes = self._is_chosen(session)

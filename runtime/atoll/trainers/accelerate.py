@@ -173,7 +173,7 @@ class IslandLoader:
         if not rounds.is_training:
             return
         session, script = rounds.session, rounds.session.script
-        if rounds.feeds:
+        if rounds.supply:
             limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
             script.after_epoch()
             if self._is_unfinished and not self._steps:  # The script has left its last loop.
@@ -184,7 +184,7 @@ class IslandLoader:
             draw_as(self._loader)
         yield from batches
         self._is_unfinished = False
-        if rounds.feeds and rounds.is_training:
+        if rounds.supply and rounds.is_training:
             session.draws.leave(f"pass {self._loops}")
         if rounds.now.is_over and not script.is_behind:
             self.close()
@@ -192,16 +192,16 @@ class IslandLoader:
     def _batches(self) -> Iterator[Any]:
         rounds, accelerator = self.rounds, self._accelerator
         while not rounds.now.is_over and (self._steps or self._epoch < self._loops):
-            for batch in self._fed() if rounds.feeds else self._loader:
-                if not rounds.feeds:
+            for batch in self._fed() if rounds.supply else self._loader:
+                if not rounds.supply:
                     rounds.before_step()
                 yield send_to_device(batch, accelerator.device)
                 if rounds.now.is_over:
                     break
             self._own_passes, self._is_unfinished = self._own_passes + 1, False
-            if rounds.feeds and rounds.is_training and self._steps:
+            if rounds.supply and rounds.is_training and self._steps:
                 draw_as(self._loader)
-            elif rounds.feeds and rounds.is_training:
+            elif rounds.supply and rounds.is_training:
                 rounds.commit()  # An outage could otherwise undo the code after the epoch.
 
     def _fed(self) -> Iterator[Any]:
@@ -217,7 +217,7 @@ class IslandLoader:
 
     @property
     def _epoch(self) -> int:
-        return self.rounds.now.epoch if self.rounds.feeds else self._own_passes
+        return self.rounds.now.epoch if self.rounds.supply else self._own_passes
 
     def _spare(self) -> Iterator[Any]:
         for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
@@ -238,9 +238,9 @@ class IslandLoader:
                 f"{self._epoch + 1}. Completed epochs give no batch, so they look like no "
                 f"progress in {script.line}; {script.use_epochs}"
             )
-            rounds.end(self._model, error)
+            rounds.end(error)
             raise error
-        rounds.end(self._model)
+        rounds.end()
 
     @property
     def _schedules(self) -> list[Any]:
@@ -311,7 +311,7 @@ class IslandLoader:
                     ", ".join(one.name for one in variables),
                 )
         script.data += self, self._loader, accelerator
-        if not rounds.feeds:
+        if not rounds.supply:
             rounds.reseed(self._loader, self._seed)
         rounds.enter(0)
         accelerator.step = 0  # A resumed round begins with a whole optimizer step.

@@ -134,9 +134,9 @@ class _Run:
             try:
                 train()
             except BaseException as error:
-                self._rounds.end(parts[0], error)
+                self._rounds.end(error)
                 raise
-        self._rounds.end(parts[0])
+        self._rounds.end()
 
     def _begin(self) -> None:
         """Joins the job, when any checkpoint of the trainer's is loaded."""
@@ -156,7 +156,7 @@ class _Run:
         )
         rounds.begin(training)
         rounds.enter(0)
-        if rounds.feeds and self._checkpointer is not None:
+        if rounds.supply and self._checkpointer is not None:
             states = {**self._checkpointer.states, "dataloader": self._loader}
             self._overrides.set(self._checkpointer, "states", states)
 
@@ -200,7 +200,7 @@ class _Run:
         self._show_step()
         if not should_continue():
             rounds.stop()
-        if rounds.feeds and not self._drawn:  # The job may end while this island has no batch.
+        if rounds.supply and not self._drawn:  # The job may end while this island has no batch.
             self._drawn += itertools.islice(self._own_batches(), 1)
         step = self._show_step()
         if self._checkpointer and self._saved_at < step == self._config.training.steps:
@@ -215,7 +215,7 @@ class _Run:
             yield from [self._drawn.pop()] if self._drawn else itertools.islice(batches, 1)
 
     def _batch_generator(self, generate: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
-        yield from generate(self._own_batches() if self._rounds.feeds else loader)
+        yield from generate(self._own_batches() if self._rounds.supply else loader)
 
     def _forward_backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = run(*args, **kwargs)
@@ -244,10 +244,10 @@ class _Run:
         if not self._checkpointer._should_save(step, last_step):
             return save(step, last_step=last_step)
         rounds.commit()
-        if rounds.has_left_in_round:
+        if rounds.round.is_abandoned:
             return None
         self._saved_at, state = step, rounds.state(tensors=False)
-        if self._loader and (at := rounds.stream_mark) is not None:
+        if self._loader and (at := rounds.stream_mark()) is not None:
             while len(found := {*gathered(self._loader.mark(at))}) > 1:
                 at = min(found)
             state |= {"batch": found.pop(), "content": self._content}

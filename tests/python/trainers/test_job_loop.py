@@ -46,7 +46,7 @@ def trained(rows, length, *, divide=True, saves=lambda island, steps: False, **o
                     loop.step(None)
                     if saves(island, loop.method.steps_taken):
                         loop.commit()
-        loop.end(model, loss=1.0)
+        loop.end(loss=1.0)
         ends[island] = loop.method.round
 
     with Host(min_islands=2, form_settle_s=0.0, limit_s=20.0) as host:
@@ -95,7 +95,7 @@ def test_a_schedule_that_keep_names_resumes_where_the_job_has_it(tmp_path):
             inner.step()
             schedule.step()
             loop.step(None)
-        loop.end(model)
+        loop.end()
     assert rates == [0.5**step for step in range(8)]
 
 
@@ -115,4 +115,4 @@ def test_a_model_that_keeps_becoming_nan_ends_the_job(rows):
 
     with pytest.raises(NotFinite) as raised:
         train()
-    loop.end(model, raised.value)
+    loop.end(raised.value)

@@ -49,7 +49,7 @@ def passes_of(data):
                 samples += record.value.tolist()
                 loop.step(None)
     assert loop.now.is_over
-    loop.end(model)
+    loop.end()
     return passes
 
 

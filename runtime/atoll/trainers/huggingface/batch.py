@@ -45,9 +45,10 @@ class StepBatches:
         self._meanwhile = overrides.enter_context(Overrides())
         self.targets: torch.Tensor | int | None = None
         """The tokens that the last step's loss is a mean over, if the Trainer has counted them."""
-        if loop.feeds:
+        if loop.supply:
             overrides.wrap(trainer, "get_batch_samples", self._batches)
-        if loop.divides and any(map(_acts_before_steps, trainer.callback_handler.callbacks)):
+        divides = loop.supply and loop.supply.divides
+        if divides and any(map(_acts_before_steps, trainer.callback_handler.callbacks)):
             overrides.wrap(trainer.callback_handler, "on_step_begin", self._on_step_begin)
 
     def after_step(self) -> None:

@@ -159,7 +159,7 @@ class AtollCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         with self._leaving_on_error():
-            if self.rounds.feeds and not (self._epochs.is_fed or self.rounds.now.is_over):
+            if self.rounds.supply and not (self._epochs.is_fed or self.rounds.now.is_over):
                 raise MisuseError(
                     "the Trainer has ended because its checkpoint looks complete, but the job "
                     "has steps left; pass the callback in Trainer(callbacks=[...]) instead of "
@@ -208,7 +208,7 @@ class AtollCallback(TrainerCallback):
         except BaseException as error:
             if self.rounds.is_training:
                 self._overrides.close()
-                self.rounds.end(self._epochs.trainer.model, error)
+                self.rounds.end(error)
             raise
 
 

@@ -25,7 +25,7 @@ _TRL_TOKENS = "_total_train_tokens"
 
 
 class TrainerCounts:
-    """Serves one training. `on_amended` gets the first entry of the log that it has changed."""
+    """A Trainer's tokens and losses. `on_amended` gets the log's first entry that has changed."""
 
     def __init__(self, trainer: Trainer, loop: JobLoop, on_amended: Callable[[int], None]) -> None:
         self._trainer, self._loop, self._on_amended = trainer, loop, on_amended
@@ -80,7 +80,7 @@ class TrainerCounts:
         trainer, state, own = self._trainer, self._trainer.state, self._counts
         if own.before is None or self._loss_before is not None:
             return
-        counts = self._loop.job_counts
+        counts = self._loop.round.counts
         for at, (loss, steps) in own.settle(counts, self._loop.round.closed).items():
             if "loss" in (entry := state.log_history[at] if at < len(state.log_history) else {}):
                 trainer._total_loss_scalar += loss - entry["loss"] * steps

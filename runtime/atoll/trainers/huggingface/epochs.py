@@ -90,10 +90,10 @@ class Epochs:
         wrap(trainer, "training_step", self._training_step)
         wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
         wrap(trainer, "_save_checkpoint", self._save_checkpoint)
-        if loop.feeds and self._is_inline:
+        if loop.supply and self._is_inline:
             self._begin_passes(variables)
             feed(calling_frame(), self._next_pass)
-        elif loop.feeds:
+        elif loop.supply:
             wrap(trainer, "_run_epoch", self._run_passes)
         elif trainer.args.data_seed is None:
             loop.reseed(loader, trainer.args.seed)
@@ -110,7 +110,7 @@ class Epochs:
 
     def before_step(self) -> None:
         loop = self._loop
-        if not loop.feeds and loop.restore():
+        if not loop.supply and loop.place.restore():
             self._show(loop.now)
         if not loop.now.is_over:
             loop.before_step()
@@ -217,7 +217,7 @@ class Epochs:
         """The Trainer alone has no more epochs than `max_steps` needs, however short they are."""
         if self._has_run_out:
             self._has_run_out = control.should_epoch_stop = False
-        self._has_skipped |= control.should_epoch_stop and self._loop.feeds
+        self._has_skipped |= control.should_epoch_stop and bool(self._loop.supply)
         if self._has_skipped and self._epoch + 1 >= self.trainer.state.num_train_epochs:
             self._show(self._loop.stop())
 
@@ -237,17 +237,17 @@ class Epochs:
 
     def _log_save_evaluate(self, act: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         loop, control = self._loop, self.trainer.control
-        loop.phase = "acts"
+        loop.place.phase = "acts"
         for name in _ACTS if self._is_held else ():  # They have been done for this step's number.
             setattr(control, f"should_{name}", False)
-        if not (loop.is_behind or loop.has_left_in_round):
+        if not (loop.is_behind or loop.round.is_abandoned):
             self._act_for_job(functools.partial(act, *args, **kwargs))
         if loop.is_behind:  # The job's state will say what is due.
             for name in (*_ACTS, "training_stop"):
                 setattr(self.trainer.control, f"should_{name}", False)
         elif self._is_inline and loop.now.is_over:
             self.trainer.control.should_training_stop = True
-        loop.phase, self._is_held = "between", False
+        loop.place.phase, self._is_held = "between", False
 
     def _act_for_job(self, act: Callable[[], None]) -> None:
         trainer, loop, control = self.trainer, self._loop, self.trainer.control
@@ -257,8 +257,8 @@ class Epochs:
             name for name in ("evaluate", "save") if getattr(control, f"should_{name}")
         }
         for name in self._put_off:  # They wait until the trainer has used up its completions.
-            setattr(control, f"should_{name}", loop.is_between_steps)
-        if loop.is_between_steps:
+            setattr(control, f"should_{name}", loop.now.is_between_steps)
+        if loop.now.is_between_steps:
             self._put_off.clear()
         is_judged = control.should_evaluate and (loop.chooses or trainer.args.metric_for_best_model)
         if is_judged or control.should_save or (control.should_log and self._decides_by_log):
@@ -358,7 +358,7 @@ class Epochs:
     def _fit_schedule(self) -> None:
         """Makes the trainer's own schedule anew for the job's steps, so that `warmup_steps` and
         intervals given as ratios mean what they would with one large batch."""
-        trainer, steps = self.trainer, self._loop.count.job_steps
+        trainer, steps = self.trainer, self._loop.now.job_steps
         if steps and steps != trainer.state.max_steps:
             trainer.state.compute_steps(trainer.args, steps)
             is_formula = isinstance(trainer.lr_scheduler, torch.optim.lr_scheduler.LambdaLR)
@@ -376,7 +376,7 @@ class Epochs:
                 setattr(trainer, name, getattr(trainer, name, 0) + jump)
         state.global_step = now.steps
         self.counts.show()
-        if self._loop.feeds and (jump or has_stepped):
+        if self._loop.supply and (jump or has_stepped):
             state.epoch = self._passes(now)
         if state.max_steps != now.total_steps:
             state.max_steps = now.total_steps

@@ -178,20 +178,20 @@ class TrainerParts:
         sign, is_leaving = -1 if args.greater_is_better else 1, loop.session.leaving
         loss = sign * metric if has_best and metric is not None else math.inf
         if args.load_best_model_at_end:  # The trainer has loaded it before it calls this.
-            self._take_best(sign * loop.end(model, keeps_model=has_best, loss=loss))
+            self._take_best(sign * loop.end(keeps_model=has_best, loss=loss))
         else:
             loop.stop()
-            chooses = args.metric_for_best_model and loop.can_compare
+            chooses = args.metric_for_best_model and loop.last_model.can_compare
             if chooses and final_model.on_any(loop.session, bool(self._stand_in)):
-                last = loop.copy_of(model)
+                last = loop.last_model.copy()
                 if has_best:
                     trainer._load_best_model()
-                best, loss = final_model.best_of_islands(loop.session, loop.copy_of(model), loss)
+                best, loss = final_model.best_of_islands(loop.session, loop.last_model.copy(), loss)
                 final_model.write(best)
                 with loop.session.working("saving"):
                     self._take_best(sign * loss)
                 final_model.write(last)
-            loop.end(model)
+            loop.end()
         if self._stand_in and not is_leaving:
             self._kept.warn(
                 f"the job's best checkpoint, of step {self._stand_in[0]}, is on no disk of the "

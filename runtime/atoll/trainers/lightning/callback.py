@@ -125,7 +125,7 @@ class AtollCallback(Callback):
     ) -> None:
         if self._fit is not None:
             self._fit.overrides.close()
-        self.rounds.end(pl_module, exception)
+        self.rounds.end(exception)
 
     def state_dict(self) -> dict[str, Any]:
         """Only the first process's state is saved, so several save just the job's position."""
@@ -135,7 +135,7 @@ class AtollCallback(Callback):
         if not loop.is_training and trainer.global_step > loop.now.steps:
             return {}  # Lightning has gone on by itself, as for SWA's statistics.
         own = loop.kept.for_checkpoint() if loop.is_training else {}
-        is_whole = trainer.world_size == 1 and not loop.is_edited
+        is_whole = trainer.world_size == 1 and not loop.last_model.is_edited
         return loop.state(tensors=is_whole) | {"trainer": own}
 
     def on_load_checkpoint(
@@ -213,12 +213,12 @@ class _Fit:
         trainer, loop, epochs, now = self.trainer, self._loop, self._epochs, self._loop.now
         epoch, is_moved = trainer.current_epoch, loop.is_behind or now.steps != trainer.global_step
         is_own = loop.kept.is_own and place and place[2] == now.steps
-        if is_moved and (loop.feeds or is_own):
+        if is_moved and (loop.supply or is_own):
             epochs.put_at(epoch := place[1] if place else now.epoch, now)
         elif is_moved:
             epoch = int(now.steps * trainer.accumulate_grad_batches // trainer.num_training_batches)
-        if loop.feeds:
-            epochs.feed(self._resume, self._hand_over)
+        if loop.supply:
+            epochs.feed(loop.supply, self._resume, self._hand_over)
         else:
             seed, fit = gathered(torch.initial_seed())[0], trainer.fit_loop
             if sum(loop.reseed(loader, seed) for loader in fit._combined_loader.flattened):
@@ -228,7 +228,7 @@ class _Fit:
                 self.overrides.wrap(fit.epoch_loop, "on_run_start", reopen)
         loop.enter(epoch)
         epochs.show(now)
-        if not (loop.feeds and loop.is_behind):
+        if not (loop.supply and loop.is_behind):
             epochs.stop_if_over(now, is_in_epoch=not is_moved)
         elif 0 < trainer.max_steps <= now.steps:  # Lightning must enter its loop once more.
             set_step(trainer.fit_loop.epoch_loop, trainer.max_steps - 1)
@@ -236,8 +236,8 @@ class _Fit:
     # --- a step -----------------------------------------------------------------------------------
 
     def before_batch(self) -> None:
-        if self._is_between_steps and not self._loop.feeds:
-            self._loop.restore()
+        if self._is_between_steps and not self._loop.supply:
+            self._loop.place.restore()
             self._loop.before_step()
         self._is_between_steps, self._stepped_at = False, self.trainer.global_step
         self._logged.before_batch()
@@ -253,7 +253,7 @@ class _Fit:
         if self._loop.round.ends:
             self._logged.report()
         self._loop.step(self._loss())
-        for saver in self.trainer.checkpoint_callbacks if self._loop.has_left_in_round else ():
+        for saver in self.trainer.checkpoint_callbacks if self._loop.round.is_abandoned else ():
             if hasattr(saver, "_should_skip_saving_checkpoint"):
                 self.overrides.set(saver, "_should_skip_saving_checkpoint", lambda _: True)
         self._after_step()
@@ -263,8 +263,8 @@ class _Fit:
         self._epochs.after_step(loop.now)
         if any(saver.is_due(self.trainer.global_step) for saver in self._parts.savers):
             self._commit()
-        loop.phase, self._outputs = "validation", {}
-        if not loop.feeds:
+        loop.place.phase, self._outputs = "validation", {}
+        if not loop.supply:
             self._epochs.stop_if_over(loop.now, is_in_epoch=True)
 
     def _loss(self) -> torch.Tensor | None:
@@ -288,7 +288,7 @@ class _Fit:
     def _validate(self, run: Callable[[], Any]) -> Any:
         if self._decides or self._loop.chooses:
             self._commit()
-        if self._loop.feeds and self._loop.is_behind:  # The job's state will say what is due.
+        if self._loop.supply and self._loop.is_behind:  # The job's state will say what is due.
             return []
         self._epochs.validated_at = self.trainer.global_step
         with self._loop.paused("evaluating"):
@@ -319,13 +319,13 @@ class _Fit:
         if not loop.is_training:
             return end()
         epochs.before_end()
-        loop.phase, self._is_between_steps = "between", True
+        loop.place.phase, self._is_between_steps = "between", True
         self._logged.report()
         stops = trainer.should_stop and trainer.fit_loop._can_stop_early
         if stops or 0 <= trainer.max_steps <= trainer.global_step:
             loop.stop()
         loop.end_epoch(epoch)
-        if loop.feeds or self._decides or loop.chooses:
+        if loop.supply or self._decides or loop.chooses:
             self._commit()
         end()
         loop.end_epoch(epoch)
@@ -343,7 +343,7 @@ class _Fit:
         """An epoch without gradients, as that of SWA's statistics, is Lightning's own."""
         if not self._loop.round.is_alone:  # Its one step would take each island's last gradient.
             self._module.zero_grad()
-        edited = self._loop.copy_of(self._module)
+        edited = self._loop.last_model.copy()
         with self._loop.session.draws.unless_switched():
             self.end()
         final_model.write(edited)
@@ -352,12 +352,12 @@ class _Fit:
         loop = self._loop
         if loop.is_training:
             loop.stop()
-            loop.restore()
+            loop.place.restore()
             self._epochs.show(loop.now)
             for saver in self._parts.savers:
                 saver.fetch_best()
             self.overrides.close()
-            loop.end(self._module)
+            loop.end()
             for saver in self._parts.savers:
                 saver.end()
 

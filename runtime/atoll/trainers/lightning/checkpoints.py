@@ -138,7 +138,11 @@ class Saver:
         sharding = ("ModelParallelStrategy", "FSDPStrategy", "DeepSpeedStrategy")
         is_sharded = any(kind.__name__ in sharding for kind in type(trainer.strategy).__mro__)
         loss = math.inf
-        if loop.can_compare and not is_sharded and final_model.on_any(loop.session, lacks):
+        if (
+            loop.last_model.can_compare
+            and not is_sharded
+            and final_model.on_any(loop.session, lacks)
+        ):
             checkpoint = {"state_dict": {"none": torch.zeros(1)}}
             if trainer.is_global_zero and has_file:
                 checkpoint = torch.load(path, "cpu", mmap=True, weights_only=False)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from atoll.trainers.lightning.classes import DataFetcher
 from atoll.trainers.loaders import draw_as
-from atoll.trainers.loop.records import Batch, EpochEnded, Position, Restored, Step, Stopped
+from atoll.trainers.loop.records import Batch, EpochEnded, Position, Restored, Step, Stopped, Supply
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Epochs:
-    """Serves one training. It shows the job's count also to a trainer that keeps its loader."""
+    """The epochs of one `fit`. A trainer that keeps its loader is only shown the job's count."""
 
     def __init__(self, trainer: Trainer, loop: JobLoop, overrides: Overrides) -> None:
         self._trainer, self._job, self._overrides = trainer, loop, overrides
@@ -104,7 +104,9 @@ class Epochs:
 
     # --- batches ----------------------------------------------------------------------------------
 
-    def feed(self, resume: Callable[[Restored], None], hand_over: Callable[[], None]) -> None:
+    def feed(
+        self, supply: Supply, resume: Callable[[Restored], None], hand_over: Callable[[], None]
+    ) -> None:
         """Replaces Lightning's fetcher. The next `fit` makes its own.
 
         Args:
@@ -112,7 +114,7 @@ class Epochs:
             hand_over: Ends the job, before an epoch that computes no gradient.
         """
         self._is_fed, self._resume, self._hand_over = True, resume, hand_over
-        self._own_fetcher = self._fit._data_fetcher
+        self._own_fetcher, self._divides = self._fit._data_fetcher, supply.divides
         self._fetcher = _Fetcher(self._epoch, self._begin_epoch)
         self._own_fetcher.teardown()
         self._fit._data_fetcher, wrap = self._fetcher, self._overrides.wrap
@@ -122,7 +124,7 @@ class Epochs:
         wrap(self._loop, "update_lr_schedulers", self._after_batch)
         wrap(self._loop, "_should_check_val_fx", self._validates)
         wrap(self._loop.automatic_optimization, "_make_zero_grad_fn", self._zeroing)
-        if self._job.is_stream and self._interval == 1.0:  # It may be longer.
+        if supply.is_stream and self._interval == 1.0:  # It may be longer.
             self._overrides.set(self._trainer, "val_check_batch", math.inf)
 
     def _begin_epoch(self) -> None:
@@ -214,9 +216,9 @@ class Epochs:
         """What is due within a step that the islands divide comes before it, where the weights are
         the same. Returns whether there was any."""
         step, ready = self._trainer.global_step, self._batches.current.ready
-        if self._job.round.is_alone or not self._job.divides or self._ahead_at == step:
+        if self._job.round.is_alone or not self._divides or self._ahead_at == step:
             return False
-        self._job.phase = "between"
+        self._job.place.phase = "between"
         for _ in range(self._due_between(0, min(self._alone, self._fit.max_batches - ready))):
             if not (self._loop.done or self._job.now.is_over):
                 self._validate()
@@ -323,7 +325,7 @@ class Epochs:
     ) -> None:
         """Begins an epoch of a trainer's own loader at the place where this island was stopped."""
         self._is_opening = self._job.kept.is_pending and not self._has_stepped
-        if self._is_opening and (restored := self._job.restore()):
+        if self._is_opening and (restored := self._job.place.restore()):
             resume(restored)
         self._is_opening = False
         begin(*args)

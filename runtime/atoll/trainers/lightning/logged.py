@@ -31,7 +31,7 @@ _ISLANDS = "islands"
 
 
 class Logged:
-    """Serves one training. A window lasts from the step `_since` to the next `settle`."""
+    """What one `fit` logs. A window of it lasts from the step `_since` to the next `settle`."""
 
     def __init__(self, trainer: Trainer, loop: JobLoop) -> None:
         self._trainer, self._loop = trainer, loop
@@ -74,7 +74,7 @@ class Logged:
 
     def settle(self) -> None:
         """Call it when the job has counted all steps so far."""
-        counts, since, self._since = self._loop.job_counts, self._since, None
+        counts, since, self._since = self._loop.round.counts, self._since, None
         self._report, processes = (-1, None), self._trainer.world_size
         if counts.since != since or counts.tallies.get(_ISLANDS, ("", [1]))[1] != [2]:
             return
@@ -116,8 +116,8 @@ class Logged:
             counted = Counted(tallies=tallies, since=loop.now.steps, is_idle=True)
             self._report = loop.round.share, counted
             loop.commit(even_if_idle=True)
-            if loop.job_counts.since == counted.since and key in loop.job_counts.tallies:
-                total, islands = loop.job_counts.tallies[key][1]
+            if loop.round.counts.since == counted.since and key in loop.round.counts.tallies:
+                total, islands = loop.round.counts.tallies[key][1]
                 own[0]._computed = torch.full_like(trainer.callback_metrics[name], total / islands)
 
     def _results(self) -> dict[str, Any]:

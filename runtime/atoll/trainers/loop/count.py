@@ -39,6 +39,7 @@ class Job:
     """
 
     progress: Progress
+    committed: int = 0
     pass_samples: int = 0
     pass_steps: float = math.inf
     last_step: int = 0
@@ -148,6 +149,9 @@ def position(count: Count, job: Job) -> Position:
     return Position(
         steps=steps,
         total_steps=total,
+        committed=count.in_trainers_steps(job.committed),
+        job_steps=count.job_steps,
+        is_between_steps=not count.open_steps,
         epoch=count.epoch,
         first_step=count.first_step,
         passes=passes,

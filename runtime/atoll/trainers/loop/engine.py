@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from atoll.data import ledger as ledgers
@@ -44,20 +45,21 @@ class Engine:
         controller = self._rounds.controller
         ledger, is_apart = controller.ledger, self.progress.earlier.is_apart
         roster, division = ledger.roster, ledger.division
+        committed, is_leaving = self.progress.done.steps, self.session.leaving
+        job = Job(progress=controller.position, committed=committed, is_leaving=is_leaving)
         if roster is None:
-            return Job(progress=controller.position, is_leaving=self.session.leaving)
+            return job
         steps, samples = (1, division.size) if division else ledgers.pace(ledger)
         is_steered = roster.first_epoch is not None
         is_as_alone = division is not None and division.size == division.plan.batch_size
         is_as_alone &= len(roster.sites) == 1 and not is_apart
-        return Job(
-            progress=controller.position,
+        return replace(
+            job,
             pass_samples=roster.samples,
             pass_steps=roster.samples * steps / samples if samples else roster.pass_steps,
             last_step=0 if is_apart or epoch != ledger.epoch else ledgers.last_step(ledger),
             is_as_alone=is_as_alone and (is_steered or not (division and division.has_departed)),
             is_steered=is_steered,
-            is_leaving=self.session.leaving,
         )
 
     @property
@@ -75,6 +77,8 @@ class Engine:
             has_share=rounds.has_share,
             ends=self.steps_in_round + 1 >= rounds.due,
             is_alone=self.islands == 1,
+            is_abandoned=self.session.wind_down.has_halted and self.steps_in_round > 0,
+            counts=self.progress.counts,
         )
 
     @property

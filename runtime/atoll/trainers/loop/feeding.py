@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 from atoll.data.batches import Limits
 from atoll.data.records import Drawn, RoundBegins, StepShape
 from atoll.data.samplers import check_length, set_epoch
+from atoll.data.shards.source import sources_of
 from atoll.session.data_calls import DataRequest
-from atoll.trainers.loop.records import Step
+from atoll.trainers.loop.records import Step, Supply
 
 if TYPE_CHECKING:
     from atoll.data.sites.batches import Steering
@@ -29,10 +30,12 @@ _ENDLESS = 1 << 20
 
 
 class Feeding:
-    """Serves one training. `round` is the last one that it has told of."""
+    """The data of one training. `round` is the last round that has begun."""
 
     def __init__(self, session: Session, data: TrainerData, steering: Steering) -> None:
         self._session, self.data, self.steering = session, data, steering
+        is_stream = sources_of(data.dataset) is not None
+        self.supply = Supply(divides=steering.divides, is_stream=is_stream)
         self._length = len(data.dataset) if data.dataset is data.source else None
         self.round, self.is_in_round = RoundBegins(epoch=0), False
         self.whole_steps = 0

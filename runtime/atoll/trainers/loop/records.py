@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from atoll.control.progress.counts import Counts
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
@@ -13,6 +15,9 @@ class Position:
 
     Attributes:
         steps: They are fewer than `total_steps` until the job is over.
+        committed: The steps that the shared model has.
+        job_steps: Those that the job had planned with its first islands, or 0.
+        is_between_steps: Whether the trainer has used up the batches that it has got.
         epoch: That of the next batch. It began after `first_step` steps.
         passes: The epochs so far, with a fraction if the data's length is known.
         steps_left: An estimate of those in this epoch, or infinity.
@@ -23,6 +28,9 @@ class Position:
 
     steps: int
     total_steps: int
+    committed: int
+    job_steps: int
+    is_between_steps: bool
     epoch: int
     first_step: int
     passes: float
@@ -96,6 +104,9 @@ class Round:
         has_share: Whether it has one in this round. A joiner has none at first.
         ends: Whether the next step is its last.
         is_alone: Whether no other island has a share.
+        is_abandoned: Whether this island has left with steps that the shared model lacks. A
+            checkpoint of the trainer's would then pair that model with a later optimizer.
+        counts: What the islands' trainers have counted in the closed rounds.
     """
 
     number: int
@@ -105,3 +116,13 @@ class Round:
     has_share: bool
     ends: bool
     is_alone: bool
+    is_abandoned: bool
+    counts: Counts
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Supply:
+    """How the job gives a trainer its batches: whether the islands divide each, and of what."""
+
+    divides: bool
+    is_stream: bool

@@ -57,7 +57,7 @@ class ForeignSchedule(LRScheduler):
 
 
 class Schedules:
-    """Serves one training. `length` has the steps for which the schedules were made."""
+    """The schedules of one training. They were made for `length` steps."""
 
     def __init__(self) -> None:
         self._movers: dict[object, Mover] = {}
@@ -102,8 +102,8 @@ class Schedules:
             if isinstance(own.schedule, ForeignSchedule):  # The trainer has stepped the real one.
                 own.schedule.last_epoch = self._count(own, self._due)
 
-    def follow(self, now: Position, committed: int) -> None:
-        """Call it before each step. An outage may take the job back to `committed` steps."""
+    def follow(self, now: Position) -> None:
+        """Call it before each step. An outage may take the job back to its committed steps."""
         due, self._due, self._has_followed = self._due, scheduled(now, self.length), True
         for own in self.counting:
             if own.schedule not in self._offsets:  # A callback has just made it.
@@ -113,7 +113,7 @@ class Schedules:
                     self._move(own, self._count(own, self._due), anew=False)
                 count = count_of(own.schedule)
                 self._offsets[own.schedule] = count - _whole(self._due * own.rate)
-                lost = (now.steps - committed + 1) * max(1.0, self.length / now.total_steps)
+                lost = (now.steps - now.committed + 1) * max(1.0, self.length / now.total_steps)
                 self._movers[own.schedule].mark(since=int(count - 2 * lost * own.rate))
 
     def enter(

@@ -74,7 +74,7 @@ class _Copy:
 
 
 class KeptState:
-    """Serves one training. Fill `parts`, and give `keep` to the method."""
+    """The state of one training. Fill `parts`, and give `keep` to the method."""
 
     def __init__(self, stored: Mapping[str, Any] | None = None) -> None:
         """`stored` is what `for_checkpoint` has returned. The job's state replaces it."""

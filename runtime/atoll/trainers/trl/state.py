@@ -31,7 +31,7 @@ _REQUESTS = 64
 
 
 class TrlState:
-    """Serves one training. The method must get `keep`, so that joiners and checkpoints have it."""
+    """What a TRL trainer holds. The method must get `keep`, for joiners and checkpoints."""
 
     def __init__(self, trainer: Trainer, loop: JobLoop, overrides: Overrides) -> None:
         self._trainer, self._loop, self._overrides = trainer, loop, overrides
@@ -67,7 +67,7 @@ class TrlState:
         trainer, loop, repeats = self._trainer, self._loop, self._loop.last_step.repeats
         self.reload_engine()
         self.follow_job()
-        if repeats > 1 and loop.is_between_steps and hasattr(trainer, "_step"):
+        if repeats > 1 and loop.now.is_between_steps and hasattr(trainer, "_step"):
             # A block begins here. Without buffered inputs TRL would derive its place from the step.
             trainer._step += -trainer._step % repeats
             trainer._buffered_inputs = []
@@ -139,7 +139,7 @@ class _Reference:
 
     def follow(self, loop: JobLoop) -> None:
         trainer, args = self._trainer, self._trainer.args
-        due = loop.steps_committed // args.ref_model_sync_steps
+        due = loop.now.committed // args.ref_model_sync_steps
         if due > self._mixed:
             part = 1 - (1 - args.ref_model_mixup_alpha) ** (due - self._mixed)
             model = trainer.accelerator.unwrap_model(trainer.model)

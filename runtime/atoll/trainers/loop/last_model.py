@@ -1,0 +1,69 @@
+"""Decides with which model an island leaves the job.
+
+Thread: the user's. All processes of an island make the same calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import TYPE_CHECKING
+
+from atoll.trainers.state import final_model
+
+if TYPE_CHECKING:
+    from atoll.trainers.loop.engine import Engine
+    from atoll.trainers.state.kept_state import KeptState
+
+
+class LastModel:
+    """From the job's end on, the trainer's hooks see the shared weights, and may change them."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._shown = engine, contextlib.ExitStack()
+        self._sums: list[float] | None = None
+
+    def show(self) -> None:
+        self._shown.enter_context(self._engine.method.shared_weights())
+        self._sums = final_model.sums_of(self._engine.model)
+
+    def hide(self) -> None:
+        """Gives the island its own weights back, which its last checkpoint needs."""
+        self._shown.close()
+
+    def ignore_edits(self) -> None:
+        self._sums = None
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether a hook has changed the job's last weights, as pruning does."""
+        return self._sums is not None and self._sums != final_model.sums_of(self._engine.model)
+
+    @property
+    def can_compare(self) -> bool:
+        """Whether the islands end together, and can compare their best models."""
+        return self._engine.has_one_model and not self._engine.session.leaving
+
+    def copy(self) -> final_model.Copy:
+        """Copies all that the job trains, whether or not it is frozen now."""
+        return final_model.copy_of(self._engine.model, self._engine.trained)
+
+    def agreed(
+        self, own: final_model.Copy, loss: float | None, kept: KeptState
+    ) -> tuple[final_model.Copy, float]:
+        """Returns the model that all islands end with, and its loss. `own` replaces the shared
+        weights unless it is empty, and the one with the lowest `loss` wins."""
+        engine, is_edited = self._engine, not own and self.is_edited
+        final, session = self.copy() if is_edited else own, engine.session
+        self.hide()
+        if not final:
+            with engine.method.shared_weights():
+                final = self.copy()
+        if self.can_compare and loss is not None:
+            final, loss = final_model.best_of_islands(session, final, loss)
+        if self.can_compare and engine.islands > 1 and kept.parts:
+            if final_model.on_any(session, is_edited):  # A late joiner has missed those hooks.
+                final, _ = final_model.best_of_islands(session, final, float(not is_edited))
+            if not kept.is_private:
+                final |= final_model.of_oldest(session, kept.tensors_like(final))
+        return final, math.inf if loss is None else loss

@@ -1,0 +1,95 @@
+"""Keeps a trainer's place in its loop with the job, and takes a restored one.
+
+Thread: the user's. All processes of an island make the same calls.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from atoll.trainers.loop.count import Placed
+from atoll.trainers.loop.records import Restored, Step
+from atoll.trainers.state.kept_state import Part, Values, draws_part
+
+if TYPE_CHECKING:
+    from atoll.trainers.loop.driver import Driver
+    from atoll.trainers.loop.joining import Training
+    from atoll.trainers.loop.schedules import Schedules
+
+
+class Place:
+    """Adds the loop's own parts to a training's kept state.
+
+    Attributes:
+        phase: Where the trainer is in its step. It is "step" while the job counts that; an adapter
+            names the rest.
+        epoch: The trainer's, which stays behind the job's until its hooks have run.
+    """
+
+    def __init__(self, training: Training, schedules: Schedules) -> None:
+        self.phase, self.epoch = "between", 0
+        self._kept, self._start, self._schedules = training.kept, training.start, schedules
+        self._restored = Restored("between", 0, False)
+        if (own := training.place) is not None:
+            part = Part(partial(self._read, own), partial(self._load, own))
+            self._kept.parts = {"loop": part, **self._kept.parts}
+
+    def attach(self, driver: Driver) -> None:
+        self._driver, kept, engine = driver, self._kept, driver.engine
+        kept.attach(engine)
+        if kept.parts:
+            read = partial(self._schedules.read, engine.method.inner)
+            rates = Part(read, self._load_rates, "make the same schedules on all islands")
+            kept.parts |= {"rates": rates, "draws": draws_part(kept, engine)}
+
+    def leave_to_trainer(self) -> None:
+        """A trainer that is resumed by hand, at the job's step, goes on as it does alone. The job's
+        state would have it repeat the end of that step."""
+        engine, start = self._driver.engine, self._start
+        is_by_hand = start.stored and not engine.session.settings.restart
+        is_there = start.step == self._driver.now.steps and not engine.method.steps_taken
+        if is_by_hand and is_there and self._kept.is_pending:
+            self._kept.forget()
+
+    def restore(self) -> Restored | None:
+        """Loads the job's state into the trainer, if a new one has come."""
+        driver, kept = self._driver, self._kept
+        self.leave_to_trainer()
+        kept.begin()
+        if driver.count.is_over and driver.awaits_state:  # It has ended before this island's step.
+            driver.engine.take_known_kept()
+            kept.forget_unless_agreed()
+        return self._restored if not driver.awaits_state and kept.restore() else None
+
+    def _read(self, own: Part) -> Values:
+        count, values = self._driver.count, own.read()
+        return {
+            "count": (count.epoch, count.first_step, self._driver.last_step.ends_epoch),
+            **values,
+            "place": (self.phase, *values["place"]),
+            "stops": bool(values["stops"]) and not count.is_over,
+        }
+
+    def _load(self, own: Part, values: Values) -> None:
+        """A stop does not hold in a job that was started again by hand, as after a time limit."""
+        driver, stops = self._driver, values["stops"]
+        self.phase, self.epoch, _ = values["place"]
+        if "count" in values:  # since 0.8
+            epoch, first_step, ends_epoch = values["count"]
+            driver.note(Placed(epoch, first_step))
+            driver.last_step = Step(ends_epoch=ends_epoch)
+        if stops and self._kept.is_own and not driver.engine.session.settings.restart:
+            stops = False
+            self._kept.warn(
+                f"a callback had stopped the training at step {driver.now.steps}; it goes on, "
+                "because the job was started again"
+            )
+        self._restored = Restored(self.phase, self.epoch, stops)
+        own.load(values)
+
+    def _load_rates(self, values: Values) -> None:
+        engine, now = self._driver.engine, self._driver.now
+        self._schedules.enter(now, self.epoch, values["place"][2:], values.get("due"))
+        if not engine.is_script_changed:
+            self._schedules.load(values, engine.method.inner)
