@@ -227,11 +227,7 @@ def _as_batches(loader: Any, most: int | None, *, is_plain: bool) -> TrainerData
         length = len(loader)
     length = min(filter(None, (length, most)), default=0)
     if not is_plain or isinstance(loader.dataset, torch_data.IterableDataset):
-        is_own = not isinstance(loader, torch_data.DataLoader) and hasattr(loader, "__dict__")
-        before = {**vars(loader)} if is_own else {}  # It may go on where the probe has ended.
-        data = whole_batches(Shards(lambda _: _Batches(loader, most), 1), length)
-        getattr(loader, "__dict__", {}).update(before)
-        return data
+        return whole_batches(Shards(lambda _: _Batches(loader, most), 1), length)
     is_batched = loader.batch_sampler is not None
     stream = SampledBatches(
         loader.dataset,

@@ -63,7 +63,7 @@ class TrainerParts:
                 self.declared.add(name)
             if hasattr(callback, "_latest_update_step"):  # WeightAveraging saves it in a hook.
                 kept.parts[f"the average of {name}"] = _as_whole(callback._average_model)
-            if is_of_script(kind) and not is_of_script(saves):
+            if is_of_script(kind) and not (saves and is_of_script(saves)):
                 name = f"this {name}" if name in kept.parts else name
                 kept.parts[name] = attributes.undeclared(callback, kept, known, _DECLARE)
         kept.parts["the script"] = attributes.variables(module, [*known, trainer.datamodule])

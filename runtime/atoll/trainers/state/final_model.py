@@ -24,8 +24,10 @@ Copy = dict[torch.Tensor, torch.Tensor]
 
 
 def copy_of(model: torch.nn.Module, names: Collection[str]) -> Copy:
-    """Copies the trained parameters, which have these names, and the buffers."""
-    trained = [tensor for name, tensor in parameters_of(model).items() if name in names]
+    """Copies the trained parameters, which have these names, and the buffers. torch's pruning adds
+    a suffix to a name."""
+    named = parameters_of(model).items()
+    trained = [one for name, one in named if name in names or name.removesuffix("_orig") in names]
     return _copied([*trained, *buffers_of(model).values()])
 
 
