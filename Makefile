@@ -138,10 +138,12 @@ print("pip", *(need for need in needs if not need.startswith("torch")), sep="\n"
 endef
 export LIST_DEPENDENCIES
 
+# Tests that run side by side install programs too, and apt-get does not wait for another.
+APT := flock $(abspath Makefile) apt-get
 # $(call apt_install,packages) fails without root or apt-get. RUNLEVEL=1 keeps servers from starting.
 apt_install = { [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "==> installing $(1)" && \
-    apt-get update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
-    apt-get install -y -qq --no-install-recommends $(1) >/dev/null; }
+    $(APT) update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
+    $(APT) install -y -qq --no-install-recommends $(1) >/dev/null; }
 has_header = $(CXX) -include $(1) -E -x c++ /dev/null >/dev/null 2>&1
 # $(call want,program:package ...) installs those that are missing. If it cannot, it only warns,
 # because their tests are then skipped. With REQUIRE_TOOLS=1 it fails.
@@ -368,6 +370,48 @@ libraries_deepspeed-0.16 := --no-build-isolation deepspeed==0.16.9
 	@echo "==> installing $@"
 	@rm -rf $@.new && $(PIP) install --no-deps --no-compile --target $@.new $(libraries_$*) && mv $@.new $@
 
+SKYPILOT := skypilot[kubernetes]==0.14.1
+conda_minio := minio-server=2025.01.20.14.49.07
+conda_kubernetes := kubernetes-server=1.34 kubernetes-client=1.34 coredns cni-plugins
+.venv-yaml/minio .venv-yaml/kubernetes: .venv-yaml/%:
+	@echo "==> installing $@"
+	@micromamba create -qy -p $(abspath $@) --override-channels -c conda-forge $(conda_$*) || { rm -rf $@; exit 1; }
+
+# Installed as packages, these would start services and change the firewall. buildah brings the
+# libraries that they need.
+.venv-yaml/docker:
+	@$(call want,buildah:buildah)
+	@echo "==> unpacking Docker into $@"
+	@rm -rf $@.new && mkdir $@.new && cd $@.new && $(APT) update -qq && \
+	    $(APT) download -qq docker.io containerd runc tini && \
+	    for package in *.deb; do dpkg -x $$package . && rm $$package; done
+	@mv $@.new $@
+
+.venv-yaml/skypilot: .venv-yaml/skypilot/installed
+	@$(call want,rsync:rsync socat:socat nc:netcat-openbsd)
+
+# SkyPilot watches a job only while two public addresses answer. No setting turns that check off.
+.venv-yaml/skypilot/installed: | $(BIN)/python
+	@echo "==> installing $(SKYPILOT) into $(@D)"
+	@$(BIN)/python -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip --disable-pip-version-check -qq install --no-compile \
+	    '$(SKYPILOT)' 'setuptools>=71'
+	@sed -i 's/^_TEST_IP_LIST = .*/_TEST_IP_LIST = []/' $(@D)/lib/*/site-packages/sky/backends/backend_utils.py
+	@touch $@
+
+# An image is built whenever it is asked for, from the layers that have not changed. It links the
+# core of the native tests; with IMAGE_CORE= it compiles its own, in five minutes.
+PLATFORM_TESTS := tests/python/end_to_end/platforms
+IMAGE_CORE ?= build-native/libatoll_core.a
+.venv-yaml/images/%: FORCE
+	@flock .venv-yaml/.lock-images $(MAKE) -s image-$*
+
+image-%: build-debian $(if $(filter file,$(origin IMAGE_CORE)),compile-native)
+	@$(call want,buildah:buildah)
+	@SKYPILOT='$(SKYPILOT)' $(PLATFORM_TESTS)/image.sh .venv-yaml/images/$* build-debian '$(TORCH)' $(IMAGE_CORE)
+
+FORCE:
+
 # The last release, from this repository's history. It is built only if its core differs from today's.
 LAST_RELEASE := dcdf09ac
 earlier := .venv-yaml/atoll-$(LAST_RELEASE)
@@ -407,9 +451,8 @@ test-systemd: $(package_stamp) build-debian  ## a study: the units and atoll up 
 	@$(call want,systemd-nspawn:systemd-container)
 	@DEBIAN_ROOT=$(abspath build-debian) $(BIN)/python -m pytest tests/python/launcher/remote/test_systemd.py $(PYTEST_ARGS)
 
-test-image: build-debian  ## a study: builds ops/Dockerfile with buildah, and runs the demo in it; needs root
-	@$(call want,buildah:buildah)
-	@tests/python/launcher/remote/image.sh build-debian '$(TORCH)' build-image
+test-image: $(package_stamp)  ## a study: compiles all of ops/Dockerfile, and runs the image under Docker; needs root
+	@IMAGE_CORE= $(PYTEST) $(PLATFORM_TESTS)/test_docker.py $(PYTEST_ARGS)
 
 # $(call sanitized,folder,before ctest,tests to leave out): what a sanitizer reports fails the run,
 # whatever its test does.

@@ -1,9 +1,9 @@
-# The image of ops/jobset.yaml. With your script in app/train.py, and URL.git that of atoll:
+# The image of ops/kubernetes.yaml. With your script in app/train.py, and URL.git that of atoll:
 #
 #   docker build -f ops/Dockerfile --build-context atoll=URL.git --build-context app=app \
-#     -t registry.example/train .
+#     -t registry.example/train:run7 .
 #
-# In a clone of atoll, leave out the first context. `make test-image` builds it with buildah.
+# In a clone of atoll, leave out the first context.
 FROM scratch AS atoll
 COPY pyproject.toml CMakeLists.txt README.md LICENSE /
 COPY csrc /csrc
@@ -26,8 +26,9 @@ ENV PATH=$PATH:/usr/local/nvidia/bin
 # torch brings, needs 580. To choose it: --build-arg TORCH_BACKEND=cu130
 ARG TORCH=torch==2.11.0
 ARG TORCH_BACKEND=cu128
-RUN pip install --no-cache-dir uv \
-    && uv pip install --system --no-cache --torch-backend "$TORCH_BACKEND" "$TORCH" s3fs gcsfs
+# Without the bytecode, every new container would compile torch's modules again.
+RUN pip install --no-cache-dir uv && uv pip install --system --no-cache --compile-bytecode \
+    --torch-backend "$TORCH_BACKEND" "$TORCH" s3fs gcsfs
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir /wheels/*.whl
 COPY --from=app . /app

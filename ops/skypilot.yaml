@@ -12,14 +12,14 @@
 # Islands need no common network. An instance opens a port for each of up to eight processes, and
 # advertises the address at which the coordinator sees it: across the internet, its public one. If a
 # router maps these ports, add --env ATOLL_ADVERTISE_HOST=HOST:PORT.
-# SkyPilot replaces a preempted instance, and the new one joins under its predecessor's name.
-name: atoll-island
+# SkyPilot replaces a preempted or lost instance, and the new one joins with the same token.
+name: spot-island
 resources:
   infra: aws  # or gcp, azure; the same as ATOLL_SPOT below
   use_spot: true
   job_recovery:
     recover_on_exit_codes: [75, 143]  # atoll leaves at the notice, before the instance is gone
-  accelerators: A100:8  # AWS has them only in eights; for a small trial: --gpus L4:1
+  accelerators: A100:8  # AWS has them only in eights; for a trial: --gpus L4:1, or none
   ports: 7100-7107
 workdir: .
 envs:
@@ -34,7 +34,7 @@ envs:
   # CUDA 13, and sees no GPU with a driver before 580.
   TORCH_BACKEND: auto
   ATOLL_CHECKPOINT_URL: ""  # s3://, gs:// or az://
-  ATOLL_SPOT: aws
+  ATOLL_SPOT: aws  # empty on any other infra
   ATOLL_LINK_PORT: "7100"  # the first of resources.ports
 secrets:
   ATOLL_TOKEN: null
@@ -61,5 +61,7 @@ run: |
   export ATOLL_BIND_HOST=0.0.0.0
   # GCP and Azure give their notice 30 s before the end, AWS 120 s.
   export ATOLL_LEAVE_S=25
-  exec atoll run --join "$COORDINATOR" --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
-    --accelerators "$SKYPILOT_NUM_GPUS_PER_NODE" --plain "$SCRIPT" ${ARGS:-}
+  gpus=$SKYPILOT_NUM_GPUS_PER_NODE
+  processes=$((gpus ? gpus : 1))
+  exec atoll run --join "$COORDINATOR" --nproc-per-node "$processes" --accelerators "$gpus" \
+    --no-local-checkpoints --plain "$SCRIPT" ${ARGS:-}

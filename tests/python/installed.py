@@ -4,10 +4,21 @@ The Makefile has their rules and releases. They stay in .venv-yaml/ for later ru
 """
 
 import fcntl
+import os
+import shutil
 import subprocess
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
+
+
+def require(*programs: str) -> None:
+    """Skips the test if one of the programs is missing. With REQUIRE_TOOLS=1 it fails."""
+    for program in programs:
+        if not shutil.which(program, path=f"{os.environ['PATH']}:/usr/sbin"):
+            (pytest.fail if os.environ.get("REQUIRE_TOOLS") else pytest.skip)(f"needs {program}")
 
 
 def installed(name: str) -> Path:

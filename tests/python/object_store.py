@@ -1,58 +1,80 @@
-"""Runs moto's S3 server on loopback, in a separate process."""
+"""Runs MinIO, a real S3 server, on loopback."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import subprocess
-import sys
-import time
+import tempfile
 from collections.abc import Iterator
-from urllib.error import HTTPError, URLError
+from pathlib import Path
 from urllib.request import urlopen
 
-import patience
+from installed import installed, require
+from launched import until
 from ports import free_port
-
-DEADLINE_S = 60.0
 
 # Without keys the driver would query the cloud's metadata service.
 SETTINGS = {
-    "AWS_ACCESS_KEY_ID": "test",
-    "AWS_SECRET_ACCESS_KEY": "test",
+    "AWS_ACCESS_KEY_ID": "tests",
+    "AWS_SECRET_ACCESS_KEY": "not-a-secret",
     "AWS_DEFAULT_REGION": "us-east-1",
     "AWS_EC2_METADATA_DISABLED": "true",
 }
+SERVER_SETTINGS = {
+    "MINIO_ROOT_USER": SETTINGS["AWS_ACCESS_KEY_ID"],
+    "MINIO_ROOT_PASSWORD": SETTINGS["AWS_SECRET_ACCESS_KEY"],
+    "MINIO_UPDATE": "off",
+    "MINIO_BROWSER": "off",
+}
+
+
+def server_command(folder: Path, address: str) -> list[str]:
+    """Returns the command of a server. Each folder in `folder`/buckets is a bucket."""
+    require("micromamba")
+    words = [installed("minio") / "bin/minio", "server", "--quiet", "--address", address]
+    return list(map(str, [*words, "--certs-dir", folder / "certs", folder / "buckets"]))
+
+
+class Server:
+    """A server that can be killed, and started again with its data."""
+
+    def __init__(self, folder: Path) -> None:
+        self.port = free_port()
+        self.environment = SETTINGS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}"}
+        self._folder = folder
+        self._command = server_command(folder, f"127.0.0.1:{self.port}")
+
+    def start(self) -> None:
+        environment = SERVER_SETTINGS | {"HOME": str(self._folder)}
+        with (self._folder / "server.log").open("a") as log:
+            self._process = subprocess.Popen(self._command, env=environment, stdout=log, stderr=log)
+        until(self._is_ready, "the S3 server")
+
+    def _is_ready(self) -> bool:
+        assert self._process.poll() is None, (self._folder / "server.log").read_text()
+        url = f"http://127.0.0.1:{self.port}/minio/health/cluster"
+        with contextlib.suppress(OSError), urlopen(url, timeout=1):
+            return True
+        return False
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+@contextlib.contextmanager
+def running_server() -> Iterator[Server]:
+    with tempfile.TemporaryDirectory(prefix="atoll-s3-") as folder:
+        server = Server(Path(folder))
+        try:
+            server.start()
+            yield server
+        finally:
+            server.kill()
 
 
 @contextlib.contextmanager
 def object_store() -> Iterator[dict[str, str]]:
-    """Yields environment variables that direct s3:// URLs to the server."""
-    port = free_port()
-    environment = SETTINGS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}"}
-    server = subprocess.Popen(
-        [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)],
-        env=os.environ | environment,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
-    try:
-        deadline = patience.clock() + DEADLINE_S
-        while not _answers(environment["AWS_ENDPOINT_URL"]):
-            assert server.poll() is None, "the server has ended"
-            assert patience.clock() < deadline, "the server does not answer"
-            time.sleep(0.05)
-        yield environment
-    finally:
-        server.terminate()
-        server.wait(20)
-
-
-def _answers(url: str) -> bool:
-    try:
-        with urlopen(url, timeout=5):
-            return True
-    except HTTPError:
-        return True
-    except (URLError, OSError):
-        return False
+    """Yields environment variables that direct s3:// URLs to a new server."""
+    with running_server() as server:
+        yield server.environment

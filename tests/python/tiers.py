@@ -18,7 +18,7 @@ SHARES = 10
 """`.ci/run` takes one share in each run."""
 LIBRARIES = {
     *("transformers", "peft", "trl", "accelerate", "lightning", "torchtitan", "torchao", "triton"),
-    *("datasets", "torchdata", "pyarrow", "s3fs", "moto", "boto3", "botocore", "flask", "werkzeug"),
+    *("datasets", "torchdata", "pyarrow", "s3fs", "botocore"),
     *("tensorboard", "wandb", "torchmetrics", "pytorch_optimizer"),
 }
 """`make test` does not install these."""

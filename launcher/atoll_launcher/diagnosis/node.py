@@ -167,7 +167,7 @@ def _check_room() -> Iterator[CheckResult]:
         "free",
         shutil.disk_usage(shm).free if shm.is_dir() else 0,
         MIN_SHM_BYTES,
-        "NCCL and data loaders need more: docker run --shm-size, or see ops/jobset.yaml",
+        "NCCL and data loaders need more: docker run --shm-size, or ops/kubernetes.yaml",
     )
     yield _disk("disk", Path.cwd())
 

@@ -63,7 +63,7 @@ def test_a_wheel_finds_its_own_copy(tmp_path, monkeypatch):
     package = tmp_path / "site-packages/atoll_launcher"
     main(["examples", str(package)])
     monkeypatch.setattr(shipped, "_PACKAGE", package)
-    assert shipped.shipped("ops/jobset.yaml") == package / "ops/jobset.yaml"
+    assert shipped.shipped("ops/kubernetes.yaml") == package / "ops/kubernetes.yaml"
 
 
 def test_a_guide_writes_the_examples_before_it_runs_one():

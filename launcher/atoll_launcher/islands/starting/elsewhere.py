@@ -32,8 +32,9 @@ def refusal_of(words: Sequence[str], options: str) -> str:
     if name in _ENGINES and any(word in _STARTS for word in arguments):
         return (
             f"{name} would start its command outside the job. Install atoll in the image, and run "
-            f"it inside: {name.partition('-')[0]} run --network host IMAGE atoll {options} COMMAND"
-            ". Start a container that does not train before atoll"
+            f"it inside, with your mounts and GPUs: {name.partition('-')[0]} run --init "
+            f"--stop-timeout 60 --network host IMAGE atoll {options} COMMAND. Start a container "
+            "that does not train before atoll"
         )
     return ""
 

@@ -1,4 +1,4 @@
-"""Token files in S3, with moto as the server and s3fs as the driver."""
+"""Token files in S3, with MinIO as the server and s3fs as the driver."""
 
 import pytest
 from test_token_files import assert_one_pass, in_order, make

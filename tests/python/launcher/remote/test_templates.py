@@ -1,4 +1,7 @@
-"""The templates in ops/ are valid for their schedulers and use only existing atoll options."""
+"""The templates in ops/ are valid for their schedulers and use only existing atoll options.
+
+end_to_end/platforms/ starts them for real, but without GPUs or a cloud.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from atoll_launcher.main import cli
 from atoll_launcher.settings import TOKEN_VARIABLE, RunSettings
 
 OPS = Path(__file__).parents[4] / "ops"
-SLURM, JOBSET, SKYPILOT = OPS / "slurm.sbatch", OPS / "jobset.yaml", OPS / "skypilot.yaml"
+SLURM, KUBERNETES, SKYPILOT = OPS / "slurm.sbatch", OPS / "kubernetes.yaml", OPS / "skypilot.yaml"
 yaml = pytest.importorskip("yaml")  # of the test extra
 
 
@@ -55,7 +58,7 @@ def commands(text: str) -> list[list[str]]:
     ]
 
 
-@pytest.mark.parametrize("path", [SLURM, SKYPILOT, JOBSET], ids=lambda path: path.name)
+@pytest.mark.parametrize("path", [SLURM, SKYPILOT, KUBERNETES], ids=lambda path: path.name)
 def test_every_command_in_a_template_is_understood(path):
     found = commands(path.read_text())
     assert found
@@ -63,7 +66,7 @@ def test_every_command_in_a_template_is_understood(path):
         parse_command(words)
 
 
-@pytest.mark.parametrize("path", [SLURM, SKYPILOT, JOBSET], ids=lambda path: path.name)
+@pytest.mark.parametrize("path", [SLURM, SKYPILOT, KUBERNETES], ids=lambda path: path.name)
 def test_every_setting_in_a_template_is_known(path):
     known = {*variables(RunSettings), *variables(SessionSettings), TOKEN_VARIABLE}
     named = set(re.findall(r"\bATOLL_[A-Z_]+\b", path.read_text()))
@@ -139,60 +142,26 @@ def test_slurm(tmp_path, monkeypatch):
     assert "HOST:PORT of the coordinator" in missing.stderr
 
 
-def containers(jobset: Mapping[str, Any]) -> dict[str, tuple[Mapping[str, Any], Mapping[str, Any]]]:
-    """Returns the pod spec and container of each replicated job, by name."""
-    found = {}
-    for job in jobset["spec"]["replicatedJobs"]:
-        pod = job["template"]["spec"]["template"]["spec"]
-        (container,) = pod["containers"]
-        found[job["name"]] = (pod, container)
-    return found
-
-
-def test_jobset():
-    claim, jobset = yaml.safe_load_all(JOBSET.read_text())
-    assert (jobset["apiVersion"], jobset["kind"]) == ("jobset.x-k8s.io/v1alpha2", "JobSet")
-    found = containers(jobset)
-    assert jobset["spec"]["successPolicy"]["targetReplicatedJobs"] == ["islands"]
-    islands = job_specs()["islands"]["completions"]
-    assert job_specs()["islands"]["parallelism"] == islands
-    job = jobset["metadata"]["name"]
-    for name, (pod, container) in found.items():
-        assert pod["restartPolicy"] == "Never", "a podFailurePolicy allows no other"
-        mounts = {mount["name"] for mount in container["volumeMounts"]}
-        assert mounts == {volume["name"] for volume in pod["volumes"]}
-        given = parse_command([*container["command"][1:], *container["args"]])
-        if name == "coordinator":
-            port = container["ports"][0]["containerPort"]
-            assert given["listen"] == f"0.0.0.0:{port}"
-            assert given["advertise"] == f"{job}-coordinator-0-0.{job}:{port}"
-            assert (given["job"], given["min_islands"]) == (job, islands)
-            assert given["tls"]
-            assert given["authority"]
-            assert given["keep_job"]
-            assert {"claimName": claim["metadata"]["name"]} in pod["volumes"][0].values()
-            advertised = given["advertise"]
-        else:
-            assert (given["join"], given["preemptible"]) == (advertised, True)
-            env = {one["name"]: one for one in container["env"]}
-            (token,) = (words for words in commands(JOBSET.read_text()) if words[0] == "token")
-            made = parse_command(token)
-            assert (made["enroll"], made["pool"]) == (advertised, islands)
-            assert given["token_file"] == "/token/token"
-            assert int(env["ATOLL_LEAVE_S"]["value"]) < pod["terminationGracePeriodSeconds"]
-            assert container["resources"]["limits"]["nvidia.com/gpu"] == given["nproc_per_node"]
-            assert given["accelerators"] == given["nproc_per_node"], "without GPUs it must stop"
-            assert {"name": "shm", "mountPath": "/dev/shm"} in container["volumeMounts"]
-            secrets = [one["secret"]["secretName"] for one in pod["volumes"] if "secret" in one]
-            assert secrets == [f"{job}-token"], "nobody else's key"
-
-
 def job_specs():
-    _, jobset = yaml.safe_load_all(JOBSET.read_text())
-    return {job["name"]: job["template"]["spec"] for job in jobset["spec"]["replicatedJobs"]}
+    jobs = [part for part in yaml.safe_load_all(KUBERNETES.read_text()) if part["kind"] == "Job"]
+    return {job["metadata"]["name"].removeprefix("run7-"): job["spec"] for job in jobs}
 
 
-def test_jobset_replaces_a_pod_that_has_left_and_lets_an_island_fail_alone():
+def test_kubernetes_gives_an_island_its_gpus_and_the_time_to_leave():
+    pod = job_specs()["islands"]["template"]["spec"]
+    (container,) = pod["containers"]
+    given = parse_command([*container["command"][1:], *container["args"]])
+    env = {variable["name"]: variable for variable in container["env"]}
+    assert int(env["ATOLL_LEAVE_S"]["value"]) < pod["terminationGracePeriodSeconds"]
+    assert container["resources"]["limits"]["nvidia.com/gpu"] == given["nproc_per_node"]
+    assert given["accelerators"] == given["nproc_per_node"], "without GPUs it must stop"
+    assert given["no_local_checkpoints"], "the pod's disk ends with it"
+    assert {"name": "shm", "mountPath": "/dev/shm"} in container["volumeMounts"]
+    secrets = [volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume]
+    assert secrets == ["run7-token"], "nobody else's key"
+
+
+def test_kubernetes_replaces_a_pod_that_has_left_and_lets_an_island_fail_alone():
     def action(job, code):
         rules = job_specs()[job]["podFailurePolicy"]["rules"]
         evicted = {"type": "DisruptionTarget", "status": "True"}
@@ -214,13 +183,9 @@ def test_jobset_replaces_a_pod_that_has_left_and_lets_an_island_fail_alone():
 
 def test_skypilot():
     task = yaml.safe_load(SKYPILOT.read_text())
-    assert set(task) <= {"name", "resources", "workdir", "envs", "secrets", "setup", "run"}
     assert task["resources"]["use_spot"] is True
-    assert TOKEN_VARIABLE in task["secrets"]
     assert PREEMPTED in task["resources"]["job_recovery"]["recover_on_exit_codes"]
     assert task["resources"]["ports"].startswith(task["envs"]["ATOLL_LINK_PORT"] + "-")
-    for part in ("setup", "run"):
-        subprocess.run(["bash", "-n"], input=task[part], text=True, check=True)
     assert "ATOLL_LEAVE_S=25" in task["run"]
     assert task["resources"]["accelerators"] == "A100:8", "AWS has no other number of them"
 
@@ -253,6 +218,7 @@ def test_skypilot_demands_its_gpus(tmp_path):
     given = {"COORDINATOR": "c:7000", "SKYPILOT_NUM_GPUS_PER_NODE": "8", "ARGS": "--data *"}
     parsed = parse_command(run_skypilot("run", tmp_path, **given).stdout.split()[1:])
     assert (parsed["accelerators"], parsed["args"]) == (8, ("--data", "*"))
+    assert (parsed["nproc_per_node"], parsed["no_local_checkpoints"]) == (8, True)
 
 
 def test_the_image_has_what_the_wheel_ships_and_finds_gkes_driver():

@@ -1,5 +1,8 @@
-"""Checkpoints in S3, with moto as the server and s3fs as the driver."""
+"""Checkpoints in S3, with MinIO as the server and s3fs as the driver."""
 
+import json
+
+import fsspec
 import pytest
 import torch
 from ending_jobs import Run
@@ -52,24 +55,35 @@ def test_a_mistyped_bucket_is_an_error_and_is_not_made(server):
 
 def test_credentials_for_a_prefix_suffice(server, monkeypatch):
     """Such credentials may neither list the bucket nor create one."""
+    import botocore.session
     import s3fs
 
-    def refuse(self, *arguments, **named):
-        raise PermissionError("Access Denied")
+    below = {"StringLike": {"s3:prefix": "only/below/*"}}
+    rights = [
+        {"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::runs", "Condition": below},
+        {"Action": ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]}
+        | {"Resource": "arn:aws:s3:::runs/only/below/*"},
+    ]
+    policy = {
+        "Version": "2012-10-17",
+        "Statement": [right | {"Effect": "Allow"} for right in rights],
+    }
+    tokens = botocore.session.Session().create_client(
+        "sts", endpoint_url=server["AWS_ENDPOINT_URL"]
+    )
+    role = {"RoleArn": "arn:minio:iam:::role/any", "RoleSessionName": "prefix"}
+    keys = tokens.assume_role(**role, Policy=json.dumps(policy))["Credentials"]
+    options = {"key": keys["AccessKeyId"], "secret": keys["SecretAccessKey"]}
+    monkeypatch.setitem(fsspec.config.conf, "s3", options | {"token": keys["SessionToken"]})
+    with pytest.raises(PermissionError):
+        s3fs.S3FileSystem().ls("runs")
 
     storage = open_storage("s3://runs/only/below")
-    listed = s3fs.S3FileSystem._ls
-
-    async def below(self, path, *arguments, **named):
-        if not path.strip("/").startswith("runs/only/below"):
-            raise PermissionError("Access Denied")
-        return await listed(self, path, *arguments, **named)
-
-    monkeypatch.setattr(s3fs.S3FileSystem, "_ls", below)
-    monkeypatch.setattr(s3fs.S3FileSystem, "_mkdir", refuse)
     assert Reader().restore(storage) is None
-    retire(storage, save(storage, 10), keep=1)
-    assert Reader().restore(storage) is not None
+    for round_ in (10, 20):
+        retire(storage, save(storage, round_), keep=1)
+    assert_restores(storage, 20)
+    assert len(storage.names()) == 1
 
 
 @pytest.mark.full

@@ -1,0 +1,132 @@
+# A coordinator and three islands, for Kubernetes 1.29 or newer (docs/operate/deploying.md).
+#
+#   atoll certs init --job run7
+#   atoll token --enroll run7-coordinator:7000 --island island --pool 3 --ttl 365d > token
+#   kubectl create secret generic run7-authority --from-file=certs/ca.pem --from-file=certs/ca.key
+#   kubectl create secret generic run7-coordinator --from-file=certs/coordinator
+#   kubectl create secret generic run7-token --from-file=token
+#   kubectl apply -f ops/kubernetes.yaml
+#
+# Set the image (ops/Dockerfile), the GPUs and ATOLL_CHECKPOINT_URL: a pod's own disk ends with the
+# pod. If the bucket needs keys, put their variables into a secret named run7-bucket. For more
+# islands, raise --pool, --min-islands, parallelism and completions.
+#
+# The model is in the bucket when job/run7-islands is complete. `kubectl delete -f
+# ops/kubernetes.yaml` then deletes the coordinator and its store, which remembers a finished job.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: run7-store
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 1Gi}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: run7-coordinator
+spec:
+  selector: {job-name: run7-coordinator}
+  ports:
+    - {name: control, port: 7000}
+    - {name: relay, port: 7001}  # between islands that cannot dial each other
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: run7-coordinator
+spec:
+  backoffLimit: 1000
+  podFailurePolicy:
+    rules:
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      - action: Ignore  # SIGTERM
+        onExitCodes: {operator: In, values: [143]}
+      - action: FailJob  # a wrong option
+        onExitCodes: {operator: In, values: [2]}
+  template:
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: coordinator
+          image: registry.example/train:run7
+          command: [atoll, coordinator]
+          args:
+            - --listen=0.0.0.0:7000
+            - --advertise=run7-coordinator:7000
+            - --job=run7
+            - --min-islands=3
+            - --store=sqlite:/state/run7.db
+            - --keep-job  # the islands train on while its pod is replaced
+            - --tls=/tls
+            - --authority=/authority
+          volumeMounts:
+            - {name: state, mountPath: /state}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: authority, mountPath: /authority, readOnly: true}
+      volumes:
+        - name: state
+          persistentVolumeClaim: {claimName: run7-store}
+        - name: tls
+          secret: {secretName: run7-coordinator, defaultMode: 0400}
+        - name: authority
+          secret: {secretName: run7-authority, defaultMode: 0400}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: run7-islands
+spec:
+  completionMode: Indexed  # so that each island fails by itself
+  parallelism: 3
+  completions: 3
+  backoffLimitPerIndex: 100  # for any other end, such as a kill for lack of memory
+  podFailurePolicy:
+    rules:
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      - action: Ignore  # it has left unfinished
+        onExitCodes: {operator: In, values: [75, 143]}
+      - action: FailIndex  # a new pod would end in the same way; the others train on
+        onExitCodes: {operator: In, values: [2, 3, 4, 5, 8, 9]}
+  template:
+    spec:
+      restartPolicy: Never
+      terminationGracePeriodSeconds: 60  # more than ATOLL_LEAVE_S
+      containers:
+        - name: island
+          image: registry.example/train:run7
+          command: [atoll, run]
+          args:
+            - --join=run7-coordinator:7000
+            - --token-file=/token/token
+            - --nproc-per-node=8
+            - --accelerators=8  # a pod that sees none stops
+            - --preemptible  # an evicted pod does not count as finished
+            - --no-local-checkpoints  # so that a pod succeeds only if the bucket has the model
+            - --plain
+            - --log-dir=/tmp/logs
+            - /app/train.py
+          resources:
+            limits: {nvidia.com/gpu: 8}
+          envFrom:
+            - secretRef: {name: run7-bucket, optional: true}
+          env:
+            - {name: ATOLL_TLS_DIR, value: /tmp/identity}
+            - {name: ATOLL_BIND_HOST, value: 0.0.0.0}
+            - {name: ATOLL_LINK_PORT, value: "7100"}  # to 7107, one for each process
+            - {name: ATOLL_CHECKPOINT_URL, value: "s3://BUCKET/run7"}
+            - {name: ATOLL_LEAVE_S, value: "45"}
+            # For islands outside the cluster: HOST:PORT of a Service that maps these ports.
+            - name: ATOLL_ADVERTISE_HOST
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+          volumeMounts:
+            - {name: token, mountPath: /token, readOnly: true}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - name: shm  # NCCL and data loaders need more than a container's 64 MB
+          emptyDir: {medium: Memory}
+        - name: token
+          secret: {secretName: run7-token, defaultMode: 0400}

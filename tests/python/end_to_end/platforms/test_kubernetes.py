@@ -1,0 +1,99 @@
+"""ops/kubernetes.yaml on a real cluster of one node, started with the commands that it names."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from app_log import final_rounds, first_rounds, last_round
+from cluster import Cluster
+from sandbox import sandbox
+
+from installed import installed
+
+pytestmark = [pytest.mark.full(share=7), pytest.mark.timeout(450)]
+
+TEMPLATE = Path(__file__).parents[4] / "ops/kubernetes.yaml"
+EDITS = {
+    "BUCKET": "runs",
+    "--nproc-per-node=8": "--nproc-per-node=1",
+    "--accelerators=8": "--threads=1",
+    "nvidia.com/gpu: 8": "",
+}
+# A cloud would make one for the claim.
+VOLUME = {
+    "apiVersion": "v1",
+    "kind": "PersistentVolume",
+    "metadata": {"name": "disk"},
+    "spec": {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "1Gi"},
+        "hostPath": {"path": "/var/lib/disk"},
+    },
+}
+
+
+@pytest.fixture
+def box(tmp_path):
+    with sandbox(tmp_path) as box:
+        yield box
+        print(box.attempt("sh", "-c", "tail -n 40 /var/log/pods/*/*/*.log").stdout)
+
+
+def apply_template(box):
+    text = TEMPLATE.read_text()
+    for old, new in EDITS.items():
+        assert old in text
+        text = text.replace(old, new)
+    (box.folder / "ops").mkdir()
+    (box.folder / "ops" / TEMPLATE.name).write_text(text)
+    (box.folder / "volume.json").write_text(json.dumps(VOLUME))
+    box.run("kubectl", "apply", "-f", "volume.json")
+    keys = [f"--from-literal={name}={value}" for name, value in box.start_bucket().items()]
+    box.run("kubectl", "create", "secret", "generic", "run7-bucket", *keys)
+    for command in re.findall(r"^#   (.*)", text, re.MULTILINE):
+        box.run("sh", "-c", command)
+
+
+def test_a_job_goes_on_after_deleted_pods_and_ends(box):
+    cluster = Cluster(box, installed("images/train"), "registry.example/train:run7")
+    apply_template(box)
+
+    def islands():
+        return cluster.pods("job-name=run7-islands")
+
+    def coordinators():
+        return cluster.pods("job-name=run7-coordinator")
+
+    def replace(pod, running):
+        before = set(running())
+        box.run("kubectl", "delete", "pod", pod)
+        (new,) = box.until(lambda: set(running()) - before, f"a pod in place of {pod}")
+        return new
+
+    def three_train(pod):
+        reached = last_round(cluster.log(pod), 3)
+        box.until(lambda: last_round(cluster.log(pod), 3) > reached + 1, f"rounds on {pod}")
+
+    box.until(lambda: len(islands()) == 3, "the islands' pods")
+    first, *others = islands()
+    three_train(first)
+
+    # The new island then enrolls with the new coordinator, which must know the pool.
+    replace(*coordinators(), coordinators)
+    three_train(first)
+    joiner = replace(first, islands)
+    three_train(joiner)
+    assert first_rounds(cluster.log(joiner))[0] > 0
+
+    box.run("kubectl", "exec", joiner, "--", "touch", "finish")
+    box.until(lambda: not islands(), "the job's end")
+    box.run("kubectl", "wait", "--for=condition=Complete", "--timeout=1h", "job/run7-islands")
+    assert "failed" not in cluster.get("job/run7-islands")["status"]
+    (ended,) = final_rounds(cluster.log(joiner))
+    for pod in others:
+        assert (first_rounds(cluster.log(pod)), final_rounds(cluster.log(pod))) == ([0], [ended])
+    assert f"round-{ended:010}" in box.run("atoll", "export", "s3://runs/run7", "--to", "model")
+
+    box.run("kubectl", "delete", "-f", f"ops/{TEMPLATE.name}")
+    box.until(lambda: not cluster.get("pods,jobs,pvc")["items"], "the deletion")
