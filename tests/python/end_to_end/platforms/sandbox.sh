@@ -49,8 +49,11 @@ while read -r target type options; do
 done <<< "$cgroups"
 
 # The daemons keep their usual paths, and write to FOLDER.
-mkdir -p "$folder"/{etc,work,var/lib,var/log,root}
-mount -t overlay -o "lowerdir=/etc,upperdir=$folder/etc,workdir=$folder/work" overlay /etc
+mkdir -p "$folder"/{var/lib,var/log,root}
+for path in /etc /opt /usr/libexec; do
+    mkdir -p "$folder"/{upper,work}$path
+    mount -t overlay -o "lowerdir=$path,upperdir=$folder/upper$path,workdir=$folder/work$path" overlay $path
+done
 mount --bind "$folder/var/lib" /var/lib
 mount --bind "$folder/var/log" /var/log
 mount -t tmpfs tmpfs /run
