@@ -95,7 +95,8 @@ def test_names_of_the_source_are_right():
 
 def resolves(name: str) -> bool:
     """Whether a dotted name is a module (perhaps of a library that is not here) or in one."""
-    if (ROOT / "runtime" / name.replace(".", "/")).with_suffix(".py").exists():
+    path = ROOT / "runtime" / name.replace(".", "/")
+    if path.with_suffix(".py").exists() or (path / "__init__.py").exists():
         return True
     try:
         pkgutil.resolve_name(name)
