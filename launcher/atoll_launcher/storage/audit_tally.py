@@ -65,7 +65,7 @@ class Tally:
             return "not checked, because this job does not record them"
         if len(self._sizes - {(0,)}) > 1 and not extent.by_site:
             return "not checked, because the data set has changed"
-        passes = 0 if extent.by_site else extent.passes
+        passes = 0 if extent.by_site or extent.is_partial else extent.passes
         problems = [
             *self._samples.problems(passes=passes, left=extent.left, dropped=extent.dropped)
         ]
@@ -75,7 +75,9 @@ class Tally:
             if problem not in skipped:
                 self._report(problem)
         lost = f"none lost in the complete passes ({extent.passes})"
-        if extent.by_site and not extent.unread:
+        if extent.is_partial:
+            lost = "losses not checked, because the trainer has resumed, cut or changed an epoch"
+        elif extent.by_site and not extent.unread:
             if first := next(self._samples.problems(passes=extent.passes, left=0), ""):
                 lost = f"some were too few for a step, or their site was away ({first})"
         elif extent.unread:

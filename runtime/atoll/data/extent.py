@@ -18,6 +18,7 @@ class Extent:
         dropped: The samples that every pass leaves out, as a loader with `drop_last` does.
         used: The samples of a map-style data set that the job counts as used.
         by_site: Whether sites have data of their own. A pass then skips those that are away.
+        is_partial: Whether a trainer has chosen which parts of its passes the job reads.
         unread_shards: The shards whose rest the job has left out, because no island could read it.
         unread_samples: An estimate of the samples in those rests, or 0.
         uneven_batches: The batches of the processes whose own streams were longer than another's.
@@ -30,6 +31,7 @@ class Extent:
     dropped: int = 0
     used: int = 0
     by_site: bool = False
+    is_partial: bool = False
     unread_shards: int = 0
     unread_samples: int = 0
     uneven_batches: int = 0

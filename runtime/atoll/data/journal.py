@@ -107,9 +107,10 @@ def _entry_of(value: Any) -> Entry:
     )
 
 
-def _parse_extent(shards: Sequence[int] = (), by_site: bool = False, **counts: int) -> Extent:
-    numbers = {key: int(number) for key, number in counts.items()}
-    return Extent(shards=tuple(map(int, shards)), by_site=bool(by_site), **numbers)
+def _parse_extent(shards: Sequence[int] = (), **counts: int) -> Extent:
+    flags = {key: bool(counts.pop(key, False)) for key in ("by_site", "is_partial")}
+    numbers: dict[str, Any] = {key: int(number) for key, number in counts.items()}
+    return Extent(shards=tuple(map(int, shards)), **numbers | flags)
 
 
 def by_job_clock(entry: Entry | Restart, *, ahead_s: float) -> Entry | Restart:

@@ -15,7 +15,7 @@ from atoll.data.ranks import WHOLE
 from atoll.errors import NotFinite
 from atoll.trainers.loaders import data_of
 from atoll.trainers.loop.job_loop import JobLoop
-from atoll.trainers.loop.joining import Choice, Training
+from atoll.trainers.loop.joining import Choice, Start, Training
 from atoll.trainers.loop.records import Batch
 from atoll.trainers.loop.schedules import Schedule
 from in_memory.host import Host
@@ -116,3 +116,29 @@ def test_a_model_that_keeps_becoming_nan_ends_the_job(rows):
     with pytest.raises(NotFinite) as raised:
         train()
     loop.end(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("start", "cut", "used"), [(Start(step=6, epoch=1, skipped=2), False, 24), (Start(), True, 36)]
+)
+def test_the_audit_allows_for_samples_that_a_trainer_leaves_out(tmp_path, capsys, start, cut, used):
+    from atoll_launcher.main import main
+
+    loop = JobLoop(Choice(settings={"metrics_port": -1, "log_dir": str(tmp_path)}))
+    model, data = (
+        torch.nn.Linear(1, 1),
+        data_of(DataLoader(range(16), 4), WHOLE, accumulate=1, seed=0),
+    )
+    inner, seen = torch.optim.SGD(model.parameters()), 0
+    loop.begin(Training(model=model, optimizer=inner, steps=12, epochs=3, data=data, start=start))
+    for epoch in range(start.epoch, 3):
+        for record in loop.records(epoch):
+            if isinstance(record, Batch):
+                seen += len(record.value)
+                loop.step(None)
+                if cut and epoch == 1:
+                    break
+        loop.end_epoch(epoch)
+    loop.end()
+    assert (seen, main(["audit", str(tmp_path)])) == (used, 0)
+    assert f"{used} used, none twice" in capsys.readouterr().out
