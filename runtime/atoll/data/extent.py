@@ -52,6 +52,7 @@ class Extent:
 def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedger]) -> Extent:
     """Returns the extent of a job's data set, or of its stream if it has `sources`."""
     by_site = ledger.roster is not None and not ledger.roster.is_uniform
+    is_partial = ledger.roster is not None and ledger.roster.first_epoch is not None
     if plans := [source.plan for source in sources if source.plan is not None]:
         step = max(plan.batch_size * plan.accumulate * plan.processes for plan in plans)
         shards, samples = map(sum, zip(*map(shard_ledgers.left_out, sources), strict=True))
@@ -63,6 +64,7 @@ def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedge
             passes=min(map(shard_ledgers.epoch, sources)),
             left=step * max(1, len(ledger.shares)) - 1,
             by_site=by_site,
+            is_partial=is_partial,
         )
     if ledger.plan is None:
         return Extent()
@@ -73,6 +75,7 @@ def extent_of(ledger: ledgers.Ledger, sources: Sequence[shard_ledgers.ShardLedge
         left=ledger.plan.size - 1,
         used=ledgers.used(ledger),
         by_site=by_site,
+        is_partial=is_partial,
     )
 
 

@@ -448,12 +448,9 @@ class Session(Lifetime):
 
     def journal_round(self, **fields: Any) -> None:
         """Appends a closed round to the data journal. Used by training methods."""
-        method, earlier = self._method, self.progress.earlier
-        fields["is_first"] = fields["round"] == earlier.rounds + 1 > 1
+        method = self._method
+        fields["is_first"] = fields["round"] == self.progress.earlier.rounds + 1 > 1
         extent = None if method is None else extent_of(method.ledger, method.stream.sources)
-        if method is not None and extent is not None:
-            is_steered = (roster := method.ledger.roster) and roster.first_epoch is not None
-            extent = replace(extent, is_partial=bool(is_steered or earlier.is_in_ledger))
         self.journal(Entry(time_s=time.time(), shard=self.shard, extent=extent, **fields))
 
     def journal(self, entry: Entry | Restart) -> None:

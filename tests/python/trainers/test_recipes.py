@@ -138,6 +138,25 @@ def test_a_stream_is_divided_too(library):
     assert (job.sizes, job.rows) == (plain.sizes, plain.rows)
 
 
+@pytest.mark.sampled("2-5-options1")
+@pytest.mark.parametrize("options", [{}, OVERLAPPED])
+@pytest.mark.parametrize("step", [4, 5])
+@pytest.mark.parametrize("islands", [1, 2])
+def test_a_stream_begins_anew_after_a_callback_has_ended_its_epoch(islands, step, options):
+    def with_stop(trainer, island):
+        import transformers
+
+        class Stop(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, **_):
+                control.should_epoch_stop |= state.global_step == step
+
+        trainer.add_callback(Stop())
+
+    recipe = Recipe(library="transformers", rows=100, accumulate=2, stream=True, change=with_stop)
+    plain, job = alone(recipe), on_islands(replace(recipe, options=options), islands)
+    assert (job.sizes, sorted(job.rows.values())) == (plain.sizes, sorted(plain.rows.values()))
+
+
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("epochs", [1.5, 1])
 @pytest.mark.parametrize("rows", [92, 24])

@@ -163,6 +163,10 @@ def _streams(shared: RoundState) -> Iterator[tuple[int, StreamPosition, list[Pee
             pairs = zip(position.sources, plans, strict=True)
             position.replace_sources(tuple(replace(source, plan=plan) for source, plan in pairs))
             yield len(sources), position, peers
+            if position.epoch < (first := roster.first_epoch or 0):  # A trainer has left the pass.
+                start = ShardLedger(lead=ledger.lead, passes=first)
+                position.replace_sources(tuple(replace(start, plan=plan) for plan in plans))
+                position.reassign(peers)
         sources += position.sources
         epochs += [position.epoch] if site.counts else []
     shared.stream.replace_sources(tuple(sources))

@@ -139,7 +139,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
         is_shuffled=is_shuffled,
         rows=whole,
         first_part=made,
-        resumes_otherwise=resume == "inside" and "Dropout" in text,
+        resumes_otherwise=resume == "inside" and (is_shuffled or "Dropout" in text),
     )
 
 

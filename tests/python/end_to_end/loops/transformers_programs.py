@@ -66,7 +66,7 @@ class Own(Base):
         output.metrics["eval_metric"] = curve(self.state.global_step / STEPS_AN_EPOCH)
         return output
 class Record(Recorder):
-    epoch_of = staticmethod(epoch_of)
+    epoch_of, is_resumed = staticmethod(epoch_of), {is_resumed}
 class Sets(TrainerCallback):
     def __init__(self, flag, step):
         self.flag, self.step = flag, step
@@ -198,6 +198,7 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
         method=setting.method,
         facts=facts,
         saved=saved,
+        is_resumed=bool(resume),
         first=first,
         resume=f", resume_from_checkpoint=str(EARLIER / 'checkpoint-{saved}')" * bool(resume),
         again=_AGAIN.get(again, ""),
@@ -231,7 +232,7 @@ _OF_JOB = ("epoch", "learning_rate", "eval_metric")
 
 
 class Recorder(transformers.TrainerCallback):
-    """Notes all hooks. A subclass has `epoch_of(step)`."""
+    """Notes all hooks. A subclass has `epoch_of(step)` and `is_resumed`."""
 
 
 def _recording(hook: str, scope: str):
@@ -243,6 +244,8 @@ def _recording(hook: str, scope: str):
         own = {"accumulation": args.gradient_accumulation_steps, "exact learning rate": rates}
         own |= {"exact state.epoch": state.epoch, "batch size": state.train_batch_size}
         logs = {name: value for name, value in (logs or {}).items() if not name.endswith(_OF_TIME)}
+        if self.is_resumed:  # Alone TRL then counts from 0.
+            logs = {name: value for name, value in logs.items() if not name.endswith("num_tokens")}
         job |= {f"logged {name}": float(logs[name]) for name in _OF_JOB if name in logs}
         bits, agreed = {f"logged {name}": value for name, value in logs.items()}, {}
         if hook in ("on_step_end", "on_evaluate"):
