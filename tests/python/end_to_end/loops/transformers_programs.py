@@ -78,7 +78,7 @@ def trainer_with(*more, **changes):
     arguments = Arguments(
         str(OUT), use_cpu=True, bf16=False, report_to=[], disable_tqdm=True,
         **dict({arguments}) | changes)
-    callbacks = [Record(), {callbacks}*more, *[AtollCallback({method})] * IN_JOB]
+    callbacks = [{edits}Record(), {callbacks}*more, *[AtollCallback({method})] * IN_JOB]
     trainer = Own(model=model, args=arguments, callbacks=callbacks, **parts)
     trainer.remove_callback(PrinterCallback)
     return trainer
@@ -176,10 +176,7 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
 
     weights = draw("weights", "", *_WEIGHTS, p=0.15)
     classes, callback, facts = _WEIGHTS.get(weights, ("", "", ""))
-    callbacks = [
-        callback,
-        patience and f"EarlyStoppingCallback(99 if IS_FIRST_PART else {patience})",
-    ]
+    callbacks = [patience and f"EarlyStoppingCallback(99 if IS_FIRST_PART else {patience})"]
     if flag and not (flag == "evaluate" and evaluates == "no"):
         callbacks.append(f"Sets('should_{flag}', STEPS_AN_EPOCH + 1)")
     saved = {"end": 2 * steps_an_epoch, "inside": steps_an_epoch + 1}.get(resume, steps_an_epoch)
@@ -193,6 +190,7 @@ def drawn(draw: Draw, setting: Setting, task: Task | None = None) -> Program:
         skipped=(steps_an_epoch - 1) * (flag == "epoch_stop"),
         task=task.text,
         classes=classes,
+        edits=callback and f"{callback}, ",
         arguments=", ".join(words),
         callbacks="".join(f"{callback}, " for callback in callbacks if callback),
         method=setting.method,
