@@ -70,6 +70,7 @@ def run(folder, words, recipe, **options):
     for name, text in files.items():
         (folder / name).write_text(text)
     options = {"stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT, **options}
+    words = ["env", "--default-signal", *words]  # Tests that run in the background ignore some.
     with patience.Popen(
         words, cwd=folder, env=ENV, text=True, stdout=subprocess.PIPE, **options
     ) as process:
