@@ -75,7 +75,7 @@ so those islands have two processes."""
 SCALED = {
     "control.activity._MOVING_BYTES_PER_S",
     "storage.checkpoint.cadence._BYTES_PER_S",
-    "storage.follower.versions._PROGRESS_BYTES",
+    "follower.versions._PROGRESS_BYTES",
     "storage.publisher.series._ANY_BYTES",
     "storage.publisher.serving._ANY_BYTES",
     "storage.publisher.serving._ASSUMED_BYTES_PER_S",
