@@ -208,3 +208,22 @@ def test_a_schedule_of_another_class_ends_with_the_job(counts):
     with Coordinator(min_islands=2, form_settle_s=0.0) as coordinator, ThreadPoolExecutor() as pool:
         for rates in pool.map(train, "ab", timeout=90):
             assert rates == pytest.approx([0.02 * (1 - step / 10) for step in range(10)])
+
+
+@pytest.mark.parametrize("more", [0, 1])
+def test_a_hook_that_makes_the_run_longer_gets_a_warning(more, caplog):
+    import lightning.pytorch as pl
+    from torch.utils.data import DataLoader, TensorDataset
+
+    from atoll.trainers.lightning import AtollCallback
+
+    class Longer(pl.Callback):
+        def on_train_epoch_start(self, trainer, module):
+            trainer.fit_loop.max_epochs = 2 + more
+
+    callbacks = [Longer(), AtollCallback(settings={"metrics_port": -1})]
+    trainer = pl.Trainer(accelerator="cpu", barebones=True, callbacks=callbacks, max_epochs=2)
+    data = TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
+    trainer.fit(load(SCRIPT).Regression(), DataLoader(data, 4))
+    assert trainer.global_step == 4
+    assert ("has raised max_epochs" in caplog.text) == bool(more)

@@ -190,7 +190,7 @@ class _Fit:
             counted=self._logged.counted,
         )
         loop.begin(training)
-        self.has_begun = True
+        self.has_begun, self._limits = True, (trainer.max_epochs or 0, trainer.max_steps)
         count_as_work(loop.session, [*trainer.callbacks, module])
         for saver in self._parts.savers:
             saver.begin(self.overrides)
@@ -351,6 +351,13 @@ class _Fit:
     def end(self) -> None:
         loop = self._loop
         if loop.is_training:
+            limits = (self.trainer.max_epochs or 0, self.trainer.max_steps)
+            pairs = zip(self._limits, limits, strict=True)
+            if any(first >= 0 and not 0 <= last <= first for first, last in pairs):
+                logger.warning(
+                    "a hook has raised max_epochs or max_steps, but the job keeps the length that "
+                    "it began with; call fit() again for the rest"
+                )
             loop.stop()
             loop.place.restore()
             self._epochs.show(loop.now)
