@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _OF_TORCHMETRICS = {"dim_zero_sum": "sum", "dim_zero_max": "max", "dim_zero_min": "min"}
 _MOST_NUMBERS = 1000
-"""So many take a third of the room that an op has for its metadata."""
+"""A report with this many numbers fills a third of an op's metadata."""
 _ISLANDS = "islands"
 """A tally that says whether several islands have trained."""
 

@@ -94,7 +94,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Training:
-    """What an adapter tells the job loop of its trainer.
+    """An adapter describes its trainer to the job loop with this record.
 
     Attributes:
         steps: The optimizer steps that it plans for itself alone; infinity or less than 1 if it

@@ -1,1 +1,1 @@
-"""What the launcher does to the tools around a trainer. These modules import none of them."""
+"""The launcher adapts the tools around a trainer with these modules, which import no tool."""

@@ -94,7 +94,7 @@ def drawn(draw: Draw, setting: Setting) -> Program:
     steps_an_epoch, epochs = math.ceil(batches / accumulate), draw("epochs", 4, 3, 5, p=0.4)
     steps = 3 * steps_an_epoch + draw("more_steps", 0, -1, 1, p=0.6) if by_steps else None
 
-    # What a resumed script counts for itself is no part of save_state.
+    # save_state does not store the script's own counters, so a resumed script decides nothing.
     has_decisions = not (by_steps or resume)
     schedule = draw("schedule", "", *_BY_STEP, *(_BY_EPOCH if has_decisions else ()), p=0.75)
     made_schedule, after_epoch = _BY_EPOCH.get(schedule, (_BY_STEP.get(schedule), ""))

@@ -25,9 +25,9 @@ from loop_programs import Program, Setting
 from loop_traces import END, Batch, Event, Trace
 
 _ROUNDING = 2e-5
-"""Of a mean of float32 values that were added in another order."""
+"""A mean of float32 values changes by this part if they are added in another order."""
 _LAST_BITS = 1e-6
-"""Of weights below 1, after the roundings of a few outer steps."""
+"""The roundings of a few outer steps move a weight below 1 by at most this much."""
 _NEAR = 0.75
 """The job's weights may be this far from those alone, as a part of the way that those have gone.
 The programs' gradients mostly point one way, but `Auto` takes larger steps on several islands."""
