@@ -22,6 +22,7 @@ import argparse
 import asyncio
 import json
 import os
+import statistics
 import sys
 import threading
 import time
@@ -125,7 +126,7 @@ class Island:
         self._inner = pretrain.make_optimizer(self._model, "adamw", 0.0)
         shape = args.accumulate, args.batch_size, args.length
         self._passes = torch.randint(args.vocabulary, shape, device=self._device)
-        self._is_measured, self._pace_s, self._stepped_s = is_measured, 0.0, 0.0
+        self._is_measured, self._pace_s = is_measured, 0.0
         self._step()
         self._step()
         return {"parameters": sum(parameter.numel() for parameter in self._model.parameters())}
@@ -159,6 +160,7 @@ class Island:
                 if outer.just_synced:
                     self._say(f"round {outer.round} has ended after step {taken} of {steps}")
             answer = {"marks": marks, "choice": outer.choice, "peak": self._peak()}
+            answer["steps_s"] = outer.rounds.controller.progress_state.memory["steps"]
 
             def train_on() -> int:
                 first, end = outer.steps_taken, outer.round + PROFILED_ROUNDS
@@ -203,12 +205,12 @@ class Island:
         import torch
 
         if not self._is_measured:
+            began_s = time.perf_counter()  # A real step would not have run while the loop waited.
             smallest = min(self._model.parameters(), key=torch.numel)
             smallest.grad = torch.randn_like(smallest)
             self._inner.step()
             self._inner.zero_grad()
-            time.sleep(max(0.0, self._stepped_s + self._pace_s - time.perf_counter()))
-            self._stepped_s = time.perf_counter()
+            time.sleep(max(0.0, began_s + self._pace_s - time.perf_counter()))
             return None
         for tokens in self._passes:
             loss = self._model(tokens, tokens.roll(-1, 1))
@@ -258,6 +260,7 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
         "tokens": args.accumulate * args.batch_size * args.length,
         "link": args.link,
         "choice": auto["choice"],
+        "steps_s": {name: statistics.median(recent) for name, recent in auto["steps_s"].items()},
         "steps": last - first,
         "plain_s": [before["step_s"], after["step_s"]],
         "auto_s": (last_s - first_s) / (last - first),
@@ -305,6 +308,8 @@ def main() -> None:
     share = 2 * found["auto_s"] / (before_s + after_s) - 1
     print(f"Auto: {found['auto_s']:.4f} s a step over {found['steps']} steps, {share:+.1%}")
     print(f"  {found['choice']}")
+    for name, seconds in found["steps_s"].items():
+        print(f"  {name} has reported steps of {seconds:.4f} s")
     parts_s, plain_s = found["parts_s"], (before_s + after_s) / 2
     parts_s["interpreter"] = found["auto_s"] - plain_s - sum(parts_s.values())
     for name, seconds in parts_s.items():

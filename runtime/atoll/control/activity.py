@@ -13,6 +13,7 @@ import contextlib
 import math
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 
 from atoll.control.membership.messages import MOVES_DATA, TRANSFERRING, Heartbeat
@@ -31,6 +32,8 @@ _WAITING_S = 1.0
 """A wait calls `waited` several times within this period."""
 _ANSWER_S = 3.0
 """The coordinator's answer stays valid for three heartbeats."""
+
+Block = contextlib.AbstractContextManager[None]
 
 
 class Patience(float):
@@ -77,6 +80,7 @@ class Activity:
         """Whether training waits for the coordinator."""
         self._now = now
         self._work: dict[object, tuple[str, float]] = {}  # (description, limit), the newest last
+        self._aside: Callable[[], Callable[[], Block] | None] = lambda: None
         self._signs = 0
         self._sign_s = now()
         self._waited_s = self._heard_s = -math.inf
@@ -97,6 +101,14 @@ class Activity:
     def waited(self) -> None:
         """Records that the process is waiting for other processes."""
         self._waited_s = self._now()
+
+    def aside(self) -> Block:
+        """Encloses a wait for other processes, which does not count as the time of a step."""
+        return (self._aside() or contextlib.nullcontext)()
+
+    def enclose_waits(self, aside: Callable[[], Block]) -> None:
+        """Takes the method that implements `aside`, for as long as its object lives."""
+        self._aside = weakref.WeakMethod(aside)
 
     def polled(self, peer: bytes) -> None:
         """Records a request for a manifest. A retry loop moves bytes, but makes no progress."""

@@ -60,21 +60,25 @@ class Bus:
 
 
 class Timer:
-    """Times the work on an accelerator's current stream from now to `stop`, without waiting."""
+    """Times the work on an accelerator's current stream from now to `stop`, without waiting. With
+    any other device it reads the host's clock."""
 
-    def __init__(self, device: torch.device) -> None:
-        self._device, self._began_s = device, time.monotonic()
+    def __init__(self, device: torch.device | None) -> None:
+        self._device = device
+        self._began_s = self._stopped_s = time.monotonic()
         self._first = self._last = self._mark()
 
     def stop(self) -> None:
-        self._last = self._mark()
+        self._stopped_s, self._last = time.monotonic(), self._mark()
 
     @property
     def is_done(self) -> bool:
         return self._last is None or bool(self._last.query())
 
     def seconds(self) -> float:
-        """Returns the accelerator's time, and waits for it if need be."""
+        """Returns the device's time, and waits for it if need be."""
+        if self._last is None:
+            return self._stopped_s - self._began_s
         if not self.is_done:
             self._last.synchronize()
         return float(self._first.elapsed_time(self._last)) / 1000
@@ -86,7 +90,7 @@ class Timer:
         return 0.0 if self._last is None else max(0.0, waited_s - self.seconds())
 
     def _mark(self) -> Any:
-        if self._device.type != "cuda":
+        if self._device is None or self._device.type != "cuda":
             return None
         event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         event.record(torch.cuda.current_stream(self._device))

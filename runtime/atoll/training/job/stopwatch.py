@@ -1,15 +1,19 @@
 """Times an island's steps and exchanges, for a policy that chooses settings.
 
+A step's time has no wait for other islands, wherever in the step the loop waits. Otherwise an
+island would be taken for slow because it waits, get fewer steps, and wait even longer.
+
 Thread: the user's.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import statistics
-import time
+import threading
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from atoll.control.progress.report import Timing
 from atoll.model import remote
@@ -17,7 +21,7 @@ from atoll.system.accelerator.bus import Timer
 from atoll.training.island.vote import Topic
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     import torch
 
@@ -27,8 +31,16 @@ if TYPE_CHECKING:
 _MAX_MICROS = (1 << 32) - 1  # 71 minutes
 
 
+class _Lap(NamedTuple):
+    """A part of a step between two waits. An elastic island has copied its model for `copy_s`."""
+
+    timer: Timer
+    copy_s: float
+    ends_step: bool
+
+
 class Stopwatch:
-    """Measures the time that the script spends between two calls of `step()`.
+    """Measures the time that the script spends between two calls of `step()`, less its waits.
 
     An accelerator times its steps itself, since the host runs ahead of it."""
 
@@ -39,15 +51,17 @@ class Stopwatch:
         self._session, self._vote, self._device = session, vote, device
         self._served_bytes = 0
         self._steps_s: list[float] = []
-        self._resumed_s = self._copied_s = 0.0
-        self._timer: Timer | None = None  # of the running step, on an accelerator
-        self._queued: deque[tuple[Timer, float]] = deque()  # with an elastic island's copy time
+        self._laps_s = self._copied_s = 0.0
+        self._timer: Timer | None = None  # The first step has none, since it includes compilation.
+        self._thread = 0  # that has started the timer
+        self._queued: deque[_Lap] = deque()
         self._mean_step_s = 0.0  # of the last round
         self.next_step_s = 0.0
         """When a device would end one more step, as of `keep_up`; 0 if there is no device."""
         self._ops_s: deque[float] = deque(maxlen=fragments)
         self._exchange_s = self._copy_s = self._replay_s = 0.0
         self._agreement: Callable[[], float] = float
+        session.activity.enclose_waits(self.aside)
 
     def note(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         """Keeps the measurements of an op for the next report. Any thread may call it.
@@ -58,32 +72,46 @@ class Stopwatch:
         self._exchange_s = sum(self._ops_s) * (len(self._ops_s) == self._ops_s.maxlen)
         self._replay_s, self._agreement = replay_s, agreement
 
-    def pause(self) -> None:
-        """Ends a step, without waiting for the device."""
-        copy_s, timer, self._timer = remote.copy_s() - self._copied_s, self._timer, None
+    def pause(self, *, ends_step: bool = True) -> None:
+        """Ends a step or a lap, without waiting for the device."""
+        timer, self._timer = self._timer, None
         if timer is not None:
             timer.stop()
-            self._queued.append((timer, copy_s))
-        elif self._resumed_s:  # The first step includes compilation.
-            self._steps_s.append(time.monotonic() - copy_s - self._resumed_s)
+            self._queued.append(_Lap(timer, remote.copy_s() - self._copied_s, ends_step))
+            self._read(at_least=0)
 
     def keep_up(self) -> None:
         """Keeps the host from running more than a step ahead. A device that it has to wait for
         still has a whole step queued, so this costs no time."""
-        if self._queued:
-            self._read(at_least=len(self._steps_s) + len(self._queued) - 1)
-            self.next_step_s = self._mean_step_s * (1 + len(self._queued))
+        if self._device is not None and self._device.type == "cuda":
+            self._read(at_least=len(self._steps_s) + self._queued_steps - 1)
+            self.next_step_s = self._mean_step_s * (1 + self._queued_steps)
 
     def resume(self) -> None:
-        self._resumed_s, self._copied_s = time.monotonic(), remote.copy_s()
-        if self._device is not None and self._device.type == "cuda":
-            self._timer = Timer(self._device)
+        self._copied_s, self._thread = remote.copy_s(), threading.get_ident()
+        self._timer = Timer(self._device)
+
+    @contextlib.contextmanager
+    def aside(self) -> Iterator[None]:
+        """Leaves a block out of the running step. In other threads it does nothing."""
+        with contextlib.ExitStack() as stack:
+            if self._thread == threading.get_ident() and self._timer is not None:
+                self.pause(ends_step=False)
+                stack.callback(self.resume)
+            yield
+
+    @property
+    def _queued_steps(self) -> int:
+        return sum(lap.ends_step for lap in self._queued)
 
     def _read(self, *, at_least: int) -> None:
-        """Takes the times of the steps that have ended, and waits until it has so many."""
-        while self._queued and (len(self._steps_s) < at_least or self._queued[0][0].is_done):
-            timer, copy_s = self._queued.popleft()
-            self._steps_s.append(max(0.0, timer.seconds() - copy_s))
+        """Takes the times of the laps that have ended, and waits until it has so many steps."""
+        while self._queued and (len(self._steps_s) < at_least or self._queued[0].timer.is_done):
+            lap = self._queued.popleft()
+            self._laps_s += max(0.0, lap.timer.seconds() - lap.copy_s)
+            if lap.ends_step:
+                self._steps_s.append(self._laps_s)
+                self._laps_s = 0.0
 
     def take(self) -> Timing:
         """Returns the times of the island's slowest processes. All of them must call it."""

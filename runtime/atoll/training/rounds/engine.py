@@ -421,7 +421,7 @@ class Rounds:
     def wait_for_ops(self) -> None:
         """Absorbs the ops in flight, in the middle of a run."""
         if self.schedule.overlaps:
-            with self.session.comeback.rejoin_after_outage():
+            with self.session.activity.aside(), self.session.comeback.rejoin_after_outage():
                 self.schedule.finish()
 
     def show_as_synced(self) -> None:

@@ -55,7 +55,7 @@ class RunEnd:
     def end_round(self) -> None:
         """Ends the running round early because this island has run out of data."""
         rounds = self._rounds
-        with rounds.session.comeback.rejoin_after_outage():
+        with rounds.session.activity.aside(), rounds.session.comeback.rejoin_after_outage():
             if not rounds.tally.has_stepped:  # A joiner starts no op while the others are paused.
                 rounds.halt_if_ordered()
             turn = rounds.turn
@@ -65,8 +65,9 @@ class RunEnd:
 
     def finish(self) -> None:
         """Ends a run or a pass, with one more round if that is needed, and halts."""
+        session = self._rounds.session
         while True:
-            with self._rounds.session.comeback.rejoin_after_outage():
+            with session.activity.aside(), session.comeback.rejoin_after_outage():
                 return self._finish()
 
     def _finish(self) -> None:

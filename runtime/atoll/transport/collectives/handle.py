@@ -124,7 +124,8 @@ class Handle(Generic[R_co]):
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while True:
             wait_s = min(_WAIT_SLICE_S, deadline - time.monotonic())
-            outcome = self._wait_for_outcome(max(0, int(wait_s * 1e9)))
+            with self._registry.activity.aside():
+                outcome = self._wait_for_outcome(max(0, int(wait_s * 1e9)))
             if outcome is not None:
                 return self._raise_if_failed(outcome)
             if time.monotonic() >= deadline:
