@@ -1,0 +1,185 @@
+"""Runs one case of sooner.py on the emulated network, checks its outcome, and reads its times."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests" / "wan"))
+
+from sooner_cases import ROUND_TRIP_MS, Case, Result
+from wan_lab import ROOT, Lab
+from wan_profile import parse
+
+RECIPE = Path(__file__).with_name("sooner_recipe.py")
+ATOLL = (sys.executable, "-m", "atoll_launcher")
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TIMEOUT_S, _POLL_S = 1800.0, 0.02
+
+
+class CaseFailed(RuntimeError):
+    """A run has not done what the recipe does alone, so its time means nothing."""
+
+
+class Sites:
+    """The processes of a case. Each site has a host, and a folder of its number with its log."""
+
+    def __init__(self, lab: Lab, case: Case, folder: Path) -> None:
+        self._lab, self._case = lab, case
+        self.folders = [folder / str(site) for site in range(case.sites)]
+        self._running: list[subprocess.Popen[str]] = []
+        self._environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        for site in self.folders:
+            site.mkdir(parents=True)
+        self._command = self._sleeping_command() if case.recipe.layers else self._trl_command()
+
+    def start(self) -> None:
+        if self._case.is_ddp:
+            self._start_ddp()
+        elif self._case.sites > 1:
+            self._start_job()
+        else:
+            self._start(0, [], {})
+
+    def wait(self) -> None:
+        """Raises CaseFailed unless all sites end with exit code 0."""
+        self._until(lambda: all(process.poll() == 0 for process in self._running))
+
+    def stop(self) -> None:
+        """Lets the launchers end their islands, which the laboratory does not know."""
+        for process in self._running:
+            process.send_signal(signal.SIGINT)
+        for process in self._running:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(30)
+
+    def _sleeping_command(self) -> list[str]:
+        return [sys.executable, str(RECIPE), *self._case.recipe.arguments]
+
+    def _trl_command(self) -> list[str]:
+        from huggingface_hub import snapshot_download
+
+        snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
+        for site in self.folders:
+            (site / "rows").mkdir()
+            shutil.copy(ROOT / "examples" / "harbor.jsonl", site / "rows" / "train.jsonl")
+        settings = (
+            f"--model_name_or_path {MODEL} --dataset_name rows --output_dir out --use_peft true "
+            f"--learning_rate 1e-3 --per_device_train_batch_size 8 --report_to none --use_cpu true "
+            f"--bf16 false --max_steps {self._case.recipe.steps}"
+        )
+        return [str(Path(sys.executable).with_name("trl")), "sft", *settings.split()]
+
+    def _start_ddp(self) -> None:
+        ranks = self._case.sites
+        self._command.append(f"--ddp={ranks}")
+        group = {"MASTER_ADDR": self._lab.address(0), "MASTER_PORT": "7000"}
+        group |= {"WORLD_SIZE": str(ranks), "LOCAL_RANK": "0", "GLOO_SOCKET_IFNAME": "wan0"}
+        for site in range(ranks):
+            self._start(site, [], group | {"RANK": str(site)})
+
+    def _start_job(self) -> None:
+        """Follows docs/start/recipe.md."""
+        lab, case, host = self._lab, self._case, f"{self._lab.address(0)}:7000"
+        run = [*ATOLL, "run", "--plain", "--job", "sooner", "--events", "events"]
+        if case.recipe.fragments:
+            run += ["--method-options", f"fragments={case.recipe.fragments}"]
+        self._ask_host("certs", "init", "--job", "sooner")
+        hosting = ["--standalone", "--min-islands", str(case.sites), "--authority", "certs"]
+        hosting += ["--listen", "0.0.0.0:7000", "--advertise", lab.address(0)]
+        self._start(0, [*run, *hosting], {})
+        self._until(lambda: self.events("listening"))
+        for site in range(1, case.sites):
+            token = self._ask_host("token", "--enroll", host, "--island", f"site{site}").split()[0]
+            joining = ["--join", host, "--advertise", lab.address(site)]
+            self._start(site, [*run, *joining], {"ATOLL_TOKEN": token})
+
+    def _ask_host(self, *words: str) -> str:
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        process = self._lab.spawn(0, [*ATOLL, *words], os.environ, cwd=self.folders[0], **pipes)
+        answer, problem = process.communicate(timeout=TIMEOUT_S)
+        if process.returncode:
+            raise CaseFailed(f"atoll {words[0]}: {problem}")
+        return answer
+
+    def _start(self, site: int, launcher: list[str], variables: dict[str, str]) -> None:
+        case, command = self._case, [*launcher, *self._command]
+        variables = variables | {"SOONER_SLOWER": str(1 / case.speeds[site])}
+        if case.is_killed and site == case.sites - 1:
+            variables["SOONER_KILL_AT"] = str(case.recipe.steps // 3)
+        if not case.recipe.layers:  # A site that computes has one core, for its launcher too.
+            cores = sorted(os.sched_getaffinity(0))
+            command = ["taskset", "--cpu-list", str(cores[site % len(cores)]), *command]
+        with (self.folders[site] / "log").open("w") as log:
+            place = {"cwd": self.folders[site], "stdout": log, "stderr": log}
+            self._running.append(
+                self._lab.spawn(site, command, self._environment | variables, **place)
+            )
+
+    def _until(self, happened: Callable[[], object]) -> None:
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not happened():
+            for site, process in zip(self.folders, self._running, strict=False):
+                if code := process.poll():
+                    last = (site / "log").read_text()[-2000:]
+                    raise CaseFailed(f"site {site.name} ended with exit code {code}:\n{last}")
+            if time.monotonic() > deadline_s:
+                raise CaseFailed(f"the sites still ran after {TIMEOUT_S:g} s")
+            time.sleep(_POLL_S)
+
+    def events(self, kind: str) -> list[dict[str, str]]:
+        """Returns those of the hosting launcher so far."""
+        path = self.folders[0] / "events"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [event for event in map(json.loads, lines) if event["kind"] == kind]
+
+
+def measure(case: Case, folder: Path) -> Result:
+    """Raises CaseFailed, or LabError if this machine cannot emulate a network."""
+    hosts = "".join(f'[[host]]\nname = "site{site}"\n' for site in range(max(2, case.sites)))
+    network = parse(hosts, case.name).with_everywhere(
+        up_mbit=case.recipe.mbit, down_mbit=case.recipe.mbit, delay_ms=ROUND_TRIP_MS / 2
+    )
+    with Lab.start(network, congestion="bbr") as lab, contextlib.ExitStack() as stack:
+        sites = Sites(lab, case, folder)
+        stack.callback(sites.stop)
+        began_s = time.time()
+        sites.start()
+        sites.wait()
+        exit_s = time.time() - began_s
+
+    times: dict[tuple[str, int], list[float]] = {}
+    for path in folder.glob("*/times"):
+        for what, step, at_s in map(str.split, path.read_text().splitlines()):
+            times.setdefault((what, int(step)), []).append(round(float(at_s) - began_s, 2))
+    _check(case, sites, saved=len(times.get(("saved", case.recipe.steps), ())))
+    git = ["git", "-C", str(ROOT), "describe", "--always", "--exclude=*"]
+    return Result(
+        steps=case.recipe.steps,
+        first_step_s=min(times.get(("begins", 1), [0.0])),
+        step_ends_s=[max(times[key]) for key in sorted(times) if key[0] == "ends"],
+        saved_s=max(times.get(("saved", case.recipe.steps), [0.0])),
+        exit_s=round(exit_s, 2),
+        choice="".join(event["message"] for event in sites.events("choice")[-1:]),
+        commit=subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip(),
+        load=round(os.getloadavg()[0], 1),
+    )
+
+
+def _check(case: Case, sites: Sites, *, saved: int) -> None:
+    if case.recipe.layers and saved != case.sites:
+        raise CaseFailed(f"only {saved} of {case.sites} sites ended at step {case.recipe.steps}")
+    if case.is_killed and not (sites.folders[-1] / "killed").exists():
+        raise CaseFailed("the site was not killed")
+    savers = sites.folders[:1] if case.is_ddp else sites.folders
+    models = [[path.read_bytes() for path in site.glob("out/*.safetensors")] for site in savers]
+    if not models[0] or any(model != models[0] for model in models):
+        raise CaseFailed("the sites have not all saved the same model")

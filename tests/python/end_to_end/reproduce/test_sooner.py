@@ -1,0 +1,57 @@
+"""The benchmark of how much sooner a recipe ends: its arithmetic, its page and a short run."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+import patience
+
+ROOT = Path(__file__).resolve().parents[4]
+sys.path.append(str(ROOT / "bench/python/jobs"))
+
+from sooner_cases import CASES, Result  # noqa: E402
+from sooner_page import page  # noqa: E402
+from sooner_sites import RECIPE  # noqa: E402
+from wan_lab import why_not  # noqa: E402
+
+
+def store(folder, name, steps_s, *, exit_s):
+    """The first step begins after 10 s, and the model is saved 1 s after the last."""
+    ends_s = [10 + sum(steps_s[: at + 1]) for at in range(len(steps_s))]
+    times = {"first_step_s": 10, "step_ends_s": ends_s, "saved_s": ends_s[-1] + 1, "exit_s": exit_s}
+    result = Result(steps=len(steps_s), commit="abc", load=1, **times)
+    result.store(folder, next(case for case in CASES if case.name == name))
+
+
+def test_the_page_compares_a_job_with_the_run_alone_its_floor_and_ddp(tmp_path):
+    store(tmp_path, "lora-alone", [4] * 24, exit_s=110)
+    store(tmp_path, "lora-4-slow", [3, 2, 2, *[1.5] * 20, 5], exit_s=60)
+    store(tmp_path, "lora-4-slow-ddp", [30, 20, 20, 5, 5, 9, 5, 5], exit_s=120)
+    store(tmp_path, "weights-4", [1] * 24, exit_s=40)  # It has no run alone to compare with.
+    text = page(tmp_path)
+    assert "| LoRA | 4, one slow | 100 s | 50 s | 30 s | **2.00** | 120 s | 0.83 |" in text
+    assert "| LoRA | 4, one slow | 7.0 s | 1.50 s | 5.0 s | 1.0 s | 7.0 s |" in text
+    assert "| all weights | 4 |" not in text
+
+
+def test_the_published_page_is_that_of_the_published_results():
+    results = ROOT / "bench/results/sooner"
+    assert results.with_suffix(".md").read_text() == page(results)
+
+
+@pytest.mark.full(share=3)
+@pytest.mark.processes
+@pytest.mark.skipif(why_not() is not None, reason=f"the laboratory {why_not()}")
+def test_a_short_run_has_times_alone_as_a_job_and_with_ddp(tmp_path):
+    pytest.importorskip("transformers")
+    names, results = ["lora-alone", "lora-2", "lora-2-ddp"], tmp_path / "trial"
+    command = [sys.executable, RECIPE.with_name("sooner.py"), *names]
+    run = patience.run([*command, "--steps", "5", "--results", results], timeout=300)
+    assert run.returncode == 0, run.stderr
+    for name, slept_s in zip(names, (10, 5, 5), strict=True):
+        result = Result(**json.loads((results / f"{name}.json").read_text()))
+        assert len(result.step_ends_s) == 5
+        assert result.first_step_s + slept_s <= result.step_ends_s[-1] <= result.saved_s
+    assert "| LoRA | 2 |" in results.with_suffix(".md").read_text()
