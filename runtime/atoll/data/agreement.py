@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 CHANNEL = 4
 """The channel on which an island's processes agree on their data. Channel 0 belongs to the user, 1
 to methods, 2 and 3 to elastic islands, 5 to an island's agreement on kept objects, 6 to streams,
-and 7 to the decision to leave."""
+7 to the decision to leave, and 8 to divided evaluations."""
 
 _VALUE_BITS = 60
 """Bits of a gathered 64-bit word that hold the value; the others hold its topic."""

@@ -58,6 +58,7 @@ class Connection(CollectiveCalls):
         """What this process is doing, and the clocks of deadlines. Used by training methods."""
         self._closed = False
         self._entered = False
+        self._followed: dict[int, Callable[[_core.Begun], None]] = {}
         self._client = make_client(
             settings,
             self.island,
@@ -240,12 +241,17 @@ class Connection(CollectiveCalls):
         """Whether this island is expelled, and has yet to come back. Used by training methods."""
         return self._client.membership().exiled is not None
 
-    def follow(self, channel: int, callback: Callable[[_core.Begun], None]) -> None:
+    def follow(
+        self, channel: int, callback: Callable[[_core.Begun], None], *, after_outages: bool = False
+    ) -> None:
         """Registers a callback for ops on `channel` that other islands start first.
 
-        The callback runs on the control thread and must not block.
+        The callback runs on the control thread and must not block. It is dropped when the island
+        comes back from an outage, unless `after_outages` is set.
         """
         self._client.follow(channel, callback)
+        if after_outages:
+            self._followed[channel] = callback
 
     # --- internals --------------------------------------------------------------------------------
 
@@ -269,6 +275,8 @@ class Connection(CollectiveCalls):
         self._entered = False
         self._client.wait(lambda membership: membership.is_listening, timeout_s)
         self._open_ops()
+        for channel, callback in self._followed.items():
+            self._client.follow(channel, callback)
         self._reporter.begin_anew()
 
     def _open_ops(self) -> None:

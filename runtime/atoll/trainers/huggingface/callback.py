@@ -29,6 +29,7 @@ from atoll.trainers.callback_work import count_as_work
 from atoll.trainers.huggingface.batch import may_train, why_whole
 from atoll.trainers.huggingface.checkpoints import complete_checkpoint, read_state
 from atoll.trainers.huggingface.epochs import Epochs, calling_frame, schedules_of
+from atoll.trainers.huggingface.evaluation import divide_evaluations
 from atoll.trainers.huggingface.inline import has_inline_loop
 from atoll.trainers.loaders import TrainerData, data_of, note_tokenizer
 from atoll.trainers.loop.job_loop import JobLoop
@@ -122,6 +123,7 @@ class AtollCallback(TrainerCallback):
         count_as_work(loop.session, handler.callbacks)
         # The other callbacks must see the job's step.
         handler.callbacks = sorted(handler.callbacks, key=lambda callback: callback is not self)
+        divide_evaluations(trainer, loop, self._overrides)
         epochs.begin(caller, loader, self._leaving_on_error)
 
     def on_step_begin(
@@ -166,6 +168,7 @@ class AtollCallback(TrainerCallback):
                     "adding it later"
                 )
         self._overrides.close()
+        self.rounds.evaluations.channel.end()
         self._epochs.end(kwargs["model"])
 
     # --- around the trainer's methods -------------------------------------------------------------

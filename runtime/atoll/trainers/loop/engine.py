@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from atoll.control.membership.peer_ids import relative_size
+from atoll.control.progress.settings import SPEEDS
 from atoll.data import ledger as ledgers
 from atoll.data.shards.ledger import all_items
 from atoll.trainers.loaders import gathered
@@ -21,6 +23,7 @@ from atoll.training.job.resuming import changed_on_resume
 if TYPE_CHECKING:
     import torch
 
+    from atoll.control.membership.messages import PeerId
     from atoll.control.progress.counts import Counted
     from atoll.control.progress.state import ProgressState
     from atoll.methods.method import Method
@@ -135,6 +138,30 @@ class Engine:
                 break
             before = steps
             method.end_round()
+
+    # --- evaluations ------------------------------------------------------------------------------
+
+    @property
+    def launched(self) -> int:
+        """The number of exchanges that this island has begun. Thread: any."""
+        return self._rounds.launched
+
+    @property
+    def is_level(self) -> bool:
+        """Whether the job's model has all of this island's steps and exchanges, and no thread of
+        the schedule's begins another meanwhile."""
+        rounds = self._rounds
+        has_no_thread = isinstance(rounds.schedule.paused(), contextlib.nullcontext)
+        is_sent = not (self.steps_in_round or rounds.in_flight or rounds.staged)
+        return self.has_one_model and rounds.shared.is_identical and has_no_thread and is_sent
+
+    def speeds(self) -> dict[PeerId, int]:
+        """Returns the speed in percent of each island of this size that has a share."""
+        session, controller = self.session, self._rounds.controller
+        slow, size = controller.changed.get(SPEEDS, {}), relative_size(session.peer_id)
+        names = {member.id: member.island for member in session.view.members}
+        peers = (share.peer for share in controller.ledger.shares if share.peer in names)
+        return {peer: slow.get(names[peer], 100) for peer in peers if relative_size(peer) == size}
 
     # --- the trainer's state ----------------------------------------------------------------------
 

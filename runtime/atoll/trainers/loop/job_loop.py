@@ -33,6 +33,7 @@ from atoll.trainers.loop import joining
 from atoll.trainers.loop.count import Count
 from atoll.trainers.loop.driver import Driver
 from atoll.trainers.loop.engine import Engine
+from atoll.trainers.loop.evaluation import Evaluations
 from atoll.trainers.loop.place import Place
 from atoll.trainers.loop.records import (
     EpochEnded,
@@ -181,6 +182,7 @@ class JobLoop:
                 session, choice, training, self.schedules.plateaus, self._closing
             )
             engine = Engine(method, training.counted, 1 if isinstance(data, str) else data.stride)
+            self.evaluations = Evaluations(engine, self.kept)
             engine.declare([own.schedule for own in self.schedules.counting], training.wrappers)
             count = Count(planned=planned, job_steps=planned, rounds=choice.rounds)
             self._begun = driver = Driver(engine, count, training, self._drawn)
@@ -338,6 +340,7 @@ class JobLoop:
         final: final_model.Copy = {}
         try:
             if error is None:
+                self.evaluations.channel.end()
                 own = self.last_model.copy() if keeps_model else {}
                 self.stop()
                 final, loss = self.last_model.agreed(own, loss, self.kept)

@@ -85,7 +85,7 @@ class KeptState:
         """Whether the restored state is this process's, or of an island with the same data."""
         self.is_declared_private = False
         self._small = stored["small"].clone() if stored else None
-        self._large: dict[str, Values] = _decoded(stored["large"]) if stored else {}
+        self._large: dict[str, Values] = decoded(stored["large"]) if stored else {}
         self._first: torch.Tensor | None = None
         self._marked: _Copy | None = None
         self._engine: Engine | None = None
@@ -138,7 +138,7 @@ class KeptState:
     def for_checkpoint(self) -> dict[str, torch.Tensor]:
         """Returns the last round's state for a checkpoint of the trainer's."""
         small = self._read_small()
-        return small and small | {"large": _encoded(self._large)}
+        return small and small | {"large": encoded(self._large)}
 
     def _read_small(self) -> dict[str, torch.Tensor]:
         with self._lock:
@@ -172,7 +172,7 @@ class KeptState:
                 if not _is_long(value) and any(map(_is_on_device, tree_leaves(value))):
                     on_device.append((name, key))
         state = {"parts": small, "on_device": on_device, _IS_CHECKED: True, **self._origin()}
-        return _Copy(_encoded(state), large, self._engine.method.steps_taken)
+        return _Copy(encoded(state), large, self._engine.method.steps_taken)
 
     def _origin(self) -> Values:
         assert self._engine is not None
@@ -196,11 +196,11 @@ class KeptState:
         """The loaded state is passed on as it is, until this island has ended a round."""
         if self._small is None or not self.is_declared_private:
             return
-        if _IS_CHECKED not in (state := _decoded(self._small)):
+        if _IS_CHECKED not in (state := decoded(self._small)):
             for parts in (state["parts"], self._large):
                 for name in parts.keys() & self.parts.keys():
                     parts[name] = self.parts[name].of_0_5(parts[name])
-            self._small = _encoded(state)
+            self._small = encoded(state)
 
     def _load_small(self, state: Values) -> None:
         # The state is empty until the job's first step, to which an outage can take it back.
@@ -217,7 +217,7 @@ class KeptState:
         """Returns a part of the pending state; empty if there is none."""
         if not self.is_pending or self._small is None:
             return {}
-        return dict(_decoded(self._small)["parts"].get(name, {}))
+        return dict(decoded(self._small)["parts"].get(name, {}))
 
     def restore(self, *, only: Callable[[str], bool] | None = None) -> bool:
         """Loads the pending state into the parts, and returns whether there was one. It stays
@@ -226,7 +226,7 @@ class KeptState:
         was_pending = self.is_pending and self._small is not None
         if not (was_pending or self._has_new_large):
             return False
-        state: Values = {"on_device": ()} if self._small is None else _decoded(self._small)
+        state: Values = {"on_device": ()} if self._small is None else decoded(self._small)
         if was_pending:
             origin = self._origin()
             self.is_own = all(state[key] == value for key, value in origin.items())
@@ -327,7 +327,7 @@ def bytes_of(text: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(text), dtype=torch.uint8)
 
 
-def _encoded(value: object) -> torch.Tensor:
+def encoded(value: object) -> torch.Tensor:
     """Copies a value into bytes: a line of JSON, padded to 64 bytes, and then its tensors."""
     packed = Packed(value)
     text = json.dumps(packed.json).encode()
@@ -338,7 +338,7 @@ def _encoded(value: object) -> torch.Tensor:
     return data
 
 
-def _decoded(data: torch.Tensor) -> Any:
+def decoded(data: torch.Tensor) -> Any:
     size = int(data[:16].numpy().tobytes())
     return unpacked(json.loads(data[16:size].numpy().tobytes()), data[size:].clone())
 

@@ -55,7 +55,11 @@ def in_job(program: Program, setting: Setting, root: Path, pauses: int, say=None
         Fault(kind=kind, at=max(least, int(part * pauses)), island=last if number else "a")
         for number, (kind, part) in enumerate(setting.faults)
     ]
-    return _Job(program, replace(history, faults=tuple(faults)), root, say).traced()
+    return with_history(program, replace(history, faults=tuple(faults)), root, say)
+
+
+def with_history(program: Program, history: History, root: Path, say=None) -> list[Trace]:
+    return _Job(program, history, root, say).traced()
 
 
 class _Job(Job):

@@ -1,0 +1,232 @@
+"""A trainer's script that evaluates, for jobs in memory and for real ones.
+
+    python evaluating_script.py FOLDER '{"task": "sft"}'
+
+It writes what it computes and measures to files in FOLDER, where atoll sees no state. `alone`
+evaluates the weights that an island has measured.
+"""
+
+import copy
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+sys.modules.setdefault("torchao", None)  # It only slows the imports.
+import torch
+
+ROWS, BATCH, STEPS, EVERY = 46, 4, 12, 4
+BATCHES = -(-ROWS // BATCH)
+PLAN = {
+    "task": "regression",
+    "arguments": {},
+    "options": {},
+    "quirk": "",
+    "quirky": "",  # the island that has the quirk; by default all
+    "slow": "",
+    "dies": "",  # the island that gets SIGKILL, in the second evaluation
+    "step_s": 0.0,
+}
+OUTPUTS = []
+
+
+class Run:
+    """`pause` takes the time of a held-out batch."""
+
+    def __init__(self, folder, plan, island, pause=bool):
+        self.folder, self.island, self.pause = Path(folder), island, pause
+        self.plan = SimpleNamespace(**PLAN | plan)
+        self.quirk = self.plan.quirk if self.plan.quirky in ("", island) else ""
+        self.rank, self.step = int(os.getenv("RANK", "0")), int
+
+    def write(self, name, **values):
+        with (self.folder / f"{name}.jsonl").open("a") as file:
+            own = {"island": self.island, "rank": self.rank, "step": self.step()}
+            file.write(json.dumps(own | values) + "\n")
+
+    def forward(self, module, rows):
+        if module.training:
+            time.sleep(self.plan.step_s * rows * (4 if self.island == self.plan.slow else 1))
+            return
+        is_first_life = os.getenv("ATOLL_RESTART", "0") == "0"
+        if self.island == self.plan.dies and self.step() == 2 * EVERY and is_first_life:
+            os.kill(os.getpid(), signal.SIGKILL)
+        self.write("computed")
+        self.pause()
+
+    def measured(self, model, metrics):
+        untimed = ("runtime", "second", "time", "epoch", "num_tokens")
+        metrics = {name: float(x) for name, x in metrics.items() if not name.endswith(untimed)}
+        weights = {name: whole(value) for name, value in model.state_dict().items()}
+        file = f"{self.island}-{self.step()}-{time.monotonic_ns()}.pt"
+        if not self.rank:
+            torch.save(weights, self.folder / file)
+            self.write("measured", metrics=metrics, weights=file)
+
+
+def whole(tensor):
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+class Net(torch.nn.Module):
+    def __init__(self, run):
+        super().__init__()
+        self.layer, self.run = torch.nn.Linear(4, 3), run
+        self.seen = torch.zeros(100, 100).numpy()
+
+    def forward(self, x, labels):
+        self.run.forward(self, len(x))
+        logits, quirk = self.layer(x), not self.training and self.run.quirk
+        if quirk == "keeps outputs":
+            OUTPUTS.append(float(logits.sum()))
+        elif quirk == "keeps late outputs" and len(x) < BATCH:
+            self.seen[1, 2] += 1
+        elif quirk == "draws":
+            logits = logits + torch.randn(3)
+        loss = torch.nn.functional.cross_entropy(logits, labels)
+        if quirk == "large predictions":
+            logits = logits.repeat(1, 1 << 16)
+        elif quirk == "long predictions":
+            logits = torch.sin(logits.repeat(1, 1 << 10) * torch.arange(3 << 10))
+        return {"loss": loss, "logits": logits}
+
+    def kept(self):
+        """Returns what it has kept of an evaluation, in a number that depends on the order."""
+        total = sum(at * value for at, value in enumerate(OUTPUTS, 1)) + self.seen.sum()
+        OUTPUTS.clear()
+        self.seen[:] = 0
+        return total
+
+
+def rows_of(count, seed):
+    features = torch.randn(count, 4, generator=torch.Generator().manual_seed(seed))
+    return [{"x": x, "labels": int(x[:3].argmax())} for x in features]
+
+
+# --- Transformers and TRL -------------------------------------------------------------------------
+
+
+def regression(run):
+    from transformers import Trainer, TrainingArguments
+
+    model, held_out = Net(run), rows_of(ROWS, 1 + (run.quirk == "other rows"))
+
+    def metrics_of(predicted):
+        right = predicted.predictions.reshape(ROWS, -1)[:, -1] == predicted.label_ids
+        order = predicted.predictions.reshape(ROWS, -1).sum(1).argsort()[:3]
+        return {"right": right.mean(), "order": order @ [1, 100, 10000], "kept": model.kept()}
+
+    class OwnLoop(Trainer):
+        def evaluation_loop(self, *arguments, **named):
+            return super().evaluation_loop(*arguments, **named)
+
+    class Seeding(Trainer):
+        def evaluate(self, *arguments, **named):
+            torch.manual_seed(7)
+            return super().evaluate(*arguments, **named)
+
+        def compute_loss(self, *arguments, **named):
+            return super().compute_loss(*arguments, **named)
+
+    parts = {"model": model, "train_dataset": rows_of(12 * STEPS, 0), "eval_dataset": held_out}
+    if run.plan.task != "regression":
+        parts["compute_metrics"] = metrics_of
+    if run.plan.task == "classes":
+        parts["preprocess_logits_for_metrics"] = lambda logits, labels: logits.argmax(-1)
+    if run.quirk == "two data sets":
+        parts["eval_dataset"] = {"one": held_out, "two": rows_of(ROWS, 2)}
+    kind = {"own loop": OwnLoop, "draws": Seeding, "own loss": Seeding}.get(run.quirk, Trainer)
+    return kind, TrainingArguments, parts
+
+
+def language(run):
+    import datasets
+    import tokenizers
+    import transformers
+    import trl
+
+    datasets.disable_progress_bars()
+    words = {"<end>": 0, "<pad>": 1} | {f"w{number}": number for number in range(2, 40)}
+    core = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, "<end>"))
+    core.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=core, eos_token="<end>", pad_token="<pad>"
+    )
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=40, num_hidden_layers=1, **sizes)
+    parts = {"model": transformers.LlamaForCausalLM(config), "processing_class": tokenizer}
+
+    def row(at):
+        prompt, text = f"w{2 + at % 37}", f" w{2 + at % 5}" * (1 + at % 7)
+        pair = {"prompt": prompt, "chosen": text, "rejected": " w9 w8"}
+        return {"text": prompt + text} if run.plan.task == "sft" else pair
+
+    for name, count in (("train_dataset", 12 * STEPS), ("eval_dataset", ROWS)):
+        parts[name] = datasets.Dataset.from_list([*map(row, range(count))])
+    if run.plan.task == "dpo":
+        parts["ref_model"] = copy.deepcopy(parts["model"])
+    layer = parts["model"].model.layers[0]
+    layer.register_forward_hook(lambda module, inputs, _: run.forward(module, len(inputs[0])))
+    is_sft = run.plan.task == "sft"
+    return *((trl.SFTTrainer, trl.SFTConfig) if is_sft else (trl.DPOTrainer, trl.DPOConfig)), parts
+
+
+def huggingface(run, *callbacks):
+    import transformers
+
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    torch.manual_seed(0)
+    kind, configuration, parts = (language if run.plan.task in ("sft", "dpo") else regression)(run)
+    arguments = {
+        "per_device_train_batch_size": 12 // int(os.getenv("WORLD_SIZE", "1")),
+        "per_device_eval_batch_size": BATCH,
+        "max_steps": STEPS,
+        "learning_rate": 0.05,
+        "eval_strategy": "no" if run.quirk == "never evaluates" else "steps",
+        "eval_steps": EVERY,
+        "save_strategy": "no",
+        "gradient_checkpointing": False,
+    }
+    quiet = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True}
+    folder = str(run.folder / run.island)
+    arguments = configuration(folder, **arguments | quiet | run.plan.arguments)
+
+    class Measures(transformers.TrainerCallback):
+        def on_evaluate(self, args, state, control, model, metrics, **_):
+            run.measured(model, metrics)
+
+    if arguments.load_best_model_at_end:
+        callbacks = (*callbacks, transformers.EarlyStoppingCallback(1))
+    trainer = kind(args=arguments, callbacks=[Measures(), *callbacks], **parts)
+    trainer.remove_callback(transformers.PrinterCallback)
+    run.step = lambda: trainer.state.global_step
+    return trainer
+
+
+def train(run):
+    from atoll.trainers.huggingface import AtollCallback
+
+    trainer = huggingface(run, AtollCallback(**run.plan.options))
+    trainer.train()
+    weights = [float(whole(part).detach().sum()) for part in trainer.model.parameters()]
+    run.write("ended", best=trainer.state.best_global_step, weights=weights)
+
+
+def alone(folder, plan, island, files):
+    """Measures each file's weights without a job."""
+    (own := Path(folder, f"alone-{island}")).mkdir(exist_ok=True)
+    trainer = huggingface(Run(own, plan | {"dies": ""}, island))
+    for file in files:
+        trainer.model.load_state_dict(torch.load(Path(folder, file)))
+        trainer.evaluate()
+
+
+if __name__ == "__main__" and "SIMULATED" not in globals():
+    if sys.argv[3:]:
+        alone(sys.argv[1], json.loads(sys.argv[2]), sys.argv[3], sys.argv[4:])
+    else:
+        train(Run(sys.argv[1], json.loads(sys.argv[2]), os.environ["ATOLL_ISLAND"]))

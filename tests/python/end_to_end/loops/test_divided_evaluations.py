@@ -1,0 +1,165 @@
+"""Islands divide an evaluation where that is exact, and measure what the same weights give alone."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import evaluating_script
+import loop_runs
+import pytest
+from evaluating_script import BATCHES, EVERY, STEPS
+from loop_programs import Program
+from restart_jobs import Fault, History
+
+pytest.importorskip("trl")
+
+SCRIPT = Path(evaluating_script.__file__)
+_IN_MEMORY = """
+from loop_traces import this_run
+out = this_run()[0]
+train(Run(out.parent, {plan!r}, out.name, lambda: log.pause()))
+"""
+EVALUATED = range(EVERY, STEPS + 1, EVERY)
+
+
+class Outcome:
+    def __init__(self, folder, plan):
+        self.folder, self.plan = folder, plan
+        self.measured, self.ended = lines(folder, "measured"), lines(folder, "ended")
+        first = (line for line in lines(folder, "computed") if not line["rank"])
+        self.computed = Counter((line["step"], line["island"]) for line in first)
+
+    def parts(self, step):
+        """Returns how many batches each island has computed."""
+        return [count for (at, _), count in sorted(self.computed.items()) if at == step]
+
+    def check_exact(self, alone=evaluating_script.alone):
+        """Every island has measured, to the bit, what its weights give without a job."""
+        assert self.measured
+        for island in {line["island"] for line in self.measured}:
+            own = [line for line in self.measured if line["island"] == island]
+            alone(self.folder, self.plan, island, [line["weights"] for line in own])
+            expected = {}
+            for line in lines(self.folder / f"alone-{island}", "measured"):
+                expected.setdefault(frozenset(line["metrics"]), []).append(line["metrics"])
+            for at, line in enumerate(own):
+                assert line["metrics"] == expected[frozenset(line["metrics"])][at], line
+
+
+def lines(folder, name):
+    return [*map(json.loads, (folder / f"{name}.jsonl").read_text().splitlines())]
+
+
+def simulated(folder, islands=3, faults=(), **plan):
+    plan = {"step_s": 0.01} | plan
+    text = f"SIMULATED = True\n{SCRIPT.read_text()}{_IN_MEMORY.format(plan=plan)}"
+    history = History(islands=islands, faults=tuple(faults), is_exact=False)
+    traces = loop_runs.with_history(Program(text=text, is_shuffled=True), history, folder)
+    assert [trace.error for trace in traces if trace.error] == []
+    return Outcome(folder, plan)
+
+
+def cases(*always, **named):
+    marks = {True: pytest.mark.integration, False: pytest.mark.full}
+    return [pytest.param(case, id=name, marks=marks[name in always]) for name, case in named.items()]
+
+
+@pytest.mark.parametrize(
+    "plan",
+    cases(
+        "sft",
+        "classes",
+        loss={},
+        sft={"task": "sft"},
+        dpo={"task": "dpo"},
+        classes={"task": "classes", "arguments": {"eval_on_start": True}},
+        logits={"task": "logits", "arguments": {"include_for_metrics": ["inputs", "loss"]}},
+        several_ops={"task": "logits", "quirk": "long predictions"},
+        own_loss={"quirk": "own loss"},
+        by_length={"task": "sft", "arguments": {"train_sampling_strategy": "group_by_length"}},
+        by_epoch={"arguments": {"eval_strategy": "epoch", "max_steps": -1, "num_train_epochs": 1}},
+        blocking={"options": {"sync_every": 2}},
+    ),
+)
+def test_each_batch_is_computed_once(plan, tmp_path):
+    outcome = simulated(tmp_path, **plan)
+    outcome.check_exact()
+    first, *later = sorted({line["step"] for line in outcome.measured})
+    assert outcome.parts(first) == [4, 5, 5]  # All try the first batch once.
+    assert [outcome.parts(step) for step in later] == [[4, 4, 4]] * len(later)
+
+
+@pytest.mark.full
+def test_several_data_sets(tmp_path):
+    outcome = simulated(tmp_path, quirk="two data sets")
+    outcome.check_exact()
+    assert outcome.parts(STEPS) == [8, 8, 8]
+
+
+@pytest.mark.parametrize(
+    "plan",
+    cases(
+        "outputs",
+        outputs={"quirk": "keeps outputs"},
+        draws={"quirk": "draws"},
+        own_loop={"quirk": "own loop"},
+        large={"quirk": "large predictions"},
+        other_rows={"quirk": "other rows", "quirky": "b"},
+        on_one_island={"quirk": "own loop", "quirky": "a"},
+        private={"options": {"private": True}},
+        quorum={"options": {"method": None, "quorum": 1}},
+    ),
+)
+def test_every_island_computes_all_where_that_may_matter(plan, tmp_path):
+    outcome = simulated(tmp_path, islands=2, task="logits", **plan)
+    outcome.check_exact()
+    assert {*outcome.computed.values()} == {BATCHES}
+
+
+@pytest.mark.full
+def test_every_island_computes_a_late_batch_that_keeps_something(tmp_path):
+    outcome = simulated(tmp_path, task="logits", quirk="keeps late outputs")
+    outcome.check_exact()
+    assert {line["metrics"]["eval_kept"] for line in outcome.measured} == {1}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("quirk", ["other rows", "never evaluates"])
+def test_the_others_divide_without_an_island_that_differs(quirk, tmp_path):
+    outcome = simulated(tmp_path, quirk=quirk, quirky="b")
+    outcome.check_exact()
+    assert outcome.computed[STEPS, "a"] == outcome.computed[STEPS, "c"] == BATCHES // 2
+
+
+@pytest.mark.full
+def test_a_slow_island_gets_fewer_batches(tmp_path):
+    arguments = {"max_steps": 48, "eval_steps": 16}
+    outcome = simulated(tmp_path, slow="b", step_s=0.02, arguments=arguments)
+    outcome.check_exact()
+    assert sum(parts := outcome.parts(48)) == BATCHES
+    assert parts[1] <= 2
+
+
+_IN_SECOND = 6
+"""An island's pause in the second evaluation."""
+
+
+@pytest.mark.integration
+def test_the_others_compute_the_batches_of_an_island_that_dies(tmp_path):
+    outcome = simulated(tmp_path, faults=[Fault(kind="kill", at=_IN_SECOND, island="b")])
+    outcome.check_exact()
+    assert outcome.computed[2 * EVERY, "a"] == outcome.computed[2 * EVERY, "c"] == BATCHES // 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("at", [0, 4, _IN_SECOND, 8, 11])
+@pytest.mark.parametrize("kind", ["kill", "crash", "join", "outage", "sigterm", "stop"])
+def test_all_decide_alike_after_a_fault_in_an_evaluation(kind, at, tmp_path):
+    best = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": EVERY}
+    fault = Fault(kind=kind, at=at, island="b", delay_s=0.03)
+    outcome = simulated(tmp_path, faults=[fault], arguments=best | {"learning_rate": 1.5})
+    outcome.check_exact()
+    last = {line["island"]: line for line in outcome.ended}
+    ends = [(line["step"], line["best"], line["weights"]) for line in last.values()]
+    assert len(ends) >= 2
+    assert kind == "sigterm" or ends == ends[:1] * len(ends)
