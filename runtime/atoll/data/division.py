@@ -15,7 +15,7 @@ All members compute this, so it uses only integers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, zip_longest
 
@@ -116,6 +116,32 @@ def divided(
     after = replace(division, owed=owed, turn=division.turn + 1, overruns=overruns)
     after = replace(after, has_departed=has_departed or division.has_departed)
     return [tuple(one) for one in parts.sizes], after
+
+
+def dealt(
+    division: Division, takers: Sequence[Taker], shares: Sequence[Sizes], left: int
+) -> Iterator[tuple[int, int]]:
+    """Yields which island takes how many of the pass's next positions, of which so many are `left`.
+
+    A script's sampler may sort by length, within a step or across many. So each step takes the
+    positions that it has alone, and the islands take turns at its first ones. Each cycle of
+    turns begins with another island, so that no period of the sampler's matches them.
+    Without a sampler, a share is one run of positions.
+    """
+    everyone = range(len(takers))
+
+    def in_turn(sizes: Sequence[int], first: int) -> Iterator[tuple[int, int]]:
+        """A sampler's smaller last batch comes last, so that it shifts no other island's."""
+        turns = [*everyone[first:], *everyone[:first]]
+        turns.sort(key=lambda at: sizes[at] % takers[at].plan.unit)
+        return ((at, sizes[at]) for at in turns)
+
+    if not (division.plan.follows_loader or division.plan.group):
+        yield from in_turn([*map(sum, shares)], 0)
+        return
+    for number, step in enumerate(zip_longest(*shares, fillvalue=0), -left // division.size):
+        cycle, turn = divmod(number, len(takers))
+        yield from in_turn(step, (turn + (dither(cycle) * len(takers) >> 16)) % len(takers))
 
 
 def after_round(

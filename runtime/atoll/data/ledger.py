@@ -23,6 +23,7 @@ says how many samples each of its steps has. A stream's shares then have those s
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import zip_longest
@@ -344,14 +345,14 @@ def _take_divided(
     sizes, division = divisions.divided(
         division, [*takers.values()], None if is_stream else left, steps, ends_after
     )
-    shares = []
-    # A sampler's smaller last batch must not shift the other islands' batches.
-    for peer, own in sorted(
-        zip(takers, sizes, strict=True), key=lambda one: sum(one[1]) % takers[one[0]].plan.unit
-    ):
-        spans, pools[takers[peer].site] = take(pools[takers[peer].site], sum(own))
-        shares.append(Share(peer=peer, spans=spans, sizes=own))
-    return tuple(shares), union(*pools.values()), division
+    peers, taken = [*takers], defaultdict[bytes, list[Span]](list)
+    for at, samples in divisions.dealt(division, [*takers.values()], sizes, count(pool)):
+        site = takers[peers[at]].site
+        spans, pools[site] = take(pools[site], samples)
+        taken[peers[at]] += spans
+    pairs = zip(peers, sizes, strict=True)
+    shares = tuple(Share(peer=peer, spans=union(taken[peer]), sizes=own) for peer, own in pairs)
+    return shares, union(*pools.values()), division
 
 
 def _take_by_site(

@@ -3,7 +3,7 @@
 import json
 import random
 from dataclasses import replace
-from itertools import zip_longest
+from itertools import chain, islice, zip_longest
 
 import pytest
 from hypothesis import assume, given, settings
@@ -73,6 +73,7 @@ PLANS = st.builds(
     steps=st.integers(1, 7),
     cut=CUTS,
     drop_last=st.booleans(),
+    follows_loader=st.booleans(),
 )
 
 
@@ -219,3 +220,72 @@ def test_a_batch_of_one_is_named_in_the_singular():
     nouns = "samples", "sequences for each process", "batches for each process"
     said = [Cut(noun=noun).counted(1) for noun in nouns]
     assert said == ["1 sample", "1 sequence for each process", "1 batch for each process"]
+
+
+# --- shares of equal work -------------------------------------------------------------------------
+
+
+def rows_by_step(share):
+    positions = iter([at for begin, end in share.spans for at in range(begin, end)])
+    return [[*islice(positions, size)] for size in share.sizes]
+
+
+def sampled_plan(*sizes, **more):
+    return plan_of(*sizes, follows_loader=True, **more)
+
+
+def sorted_lengths(samples, window):
+    """A long tail of lengths, sorted within windows. `group_by_length` sorts 50 steps' samples."""
+    rng = random.Random(0)
+    drawn = [min(4096, rng.lognormvariate(5.5, 0.9)) for _ in range(samples)]
+    windows = (sorted(drawn[at : at + window], reverse=True) for at in range(0, samples, window))
+    return [length for window in windows for length in window]
+
+
+def times_sooner(plan, lengths, islands=4):
+    """A batch is padded to its longest sample, and a round waits for its slowest island."""
+    job, size, rounds_s = Job(plan, peers(islands), lead=True), plan.batch_size // plan.parts, 0
+
+    def work(rows):
+        batches = (rows[at : at + size] for at in range(0, len(rows), size))
+        return sum(len(batch) * max(lengths[row] for row in batch) for batch in batches)
+
+    while not job.ledger.epoch:
+        rounds_s += max(sum(map(work, rows_by_step(share))) for share in job.ledger.shares)
+        job.round()
+    return work(range(plan.samples)) / rounds_s
+
+
+@pytest.mark.parametrize(("sorted_steps", "round_steps"), [(50, 25), (50, 50), (4, 24), (1, 25)])
+def test_shares_have_equal_work_if_a_sampler_sorts_by_length(sorted_steps, round_steps):
+    plan = sampled_plan(32 * 200, 8, 4, steps=round_steps)
+    lengths = sorted_lengths(plan.samples, 32 * sorted_steps)
+    assert times_sooner(plan, lengths) > 3.4
+    if sorted_steps == 50:
+        assert times_sooner(replace(plan, follows_loader=False), lengths) < 2.9
+
+
+@settings(derandomize=True, deadline=None, max_examples=50)
+@given(PLANS, st.integers(2, 4), st.booleans())
+def test_a_step_has_the_rows_and_the_whole_batches_that_it_has_alone(plan, islands, lead):
+    assume(plan.unit * islands <= plan.batch_size)
+    job, steps = Job(replace(plan, follows_loader=True), peers(islands), lead=lead), []
+    while not job.ledger.epoch:
+        steps += zip_longest(*map(rows_by_step, job.ledger.shares), fillvalue=[])
+        job.round()
+    for number, parts in enumerate(steps[:-2]):  # The last may borrow.
+        assert sorted(chain(*parts)) == [*range(plan.batch_size * number, plan.size * (number + 1))]
+    for rows in filter(None, chain(*steps)):
+        assert rows == [*range(rows[0], rows[-1] + 1)]
+        assert rows[0] % plan.grain == 0
+
+
+def test_a_stored_job_with_shares_of_one_run_goes_on():
+    job = Job(plan_of(500, 4, 4, steps=5), peers(4), lead=True)
+    job.round()
+    job.round(most=2)
+    plan = replace(job.ledger.plan, follows_loader=True)
+    job.ledger = replace(job.ledger, plan=plan, division=replace(job.ledger.division, plan=plan))
+    job.check_stored()
+    assert job.until(1).used[0] == ((0, 500),)
+    assert len(job.steps[0]) == len(alone(plan))

@@ -119,7 +119,9 @@ LIGHTNING = Library(
         "_num_ready_batches_reached _should_check_val_epoch _should_check_val_fx "
         "_accumulated_batches_reached _get_monitor_value",
         "loops.optimization.automatic:_AutomaticOptimization": "_make_zero_grad_fn",
-        "core.module:LightningModule": "_current_fx_name",
+        "loops.evaluation_loop:_EvaluationLoop": "_evaluation_step _is_sequential _build_kwargs "
+        "_build_step_args_from_hook_kwargs",
+        "core.module:LightningModule": "_current_fx_name _on_before_batch_transfer",
         "callbacks.model_checkpoint:ModelCheckpoint": "_every_n_train_steps _remove_checkpoint "
         "_last_checkpoint_saved _last_global_step_saved _should_skip_saving_checkpoint",
     },

@@ -28,6 +28,7 @@ from atoll.trainers.lightning.classes import Callback, classes
 from atoll.trainers.lightning.epochs import Epochs, set_step
 from atoll.trainers.lightning.logged import Logged
 from atoll.trainers.lightning.state import TrainerParts
+from atoll.trainers.lightning.validation import Validations
 from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenizer
 from atoll.trainers.loop.job_loop import JobLoop
 from atoll.trainers.loop.joining import Choice, Divide, Start, Training
@@ -198,6 +199,7 @@ class _Fit:
         self._take_place(kept.peek("loop").get("place"))
         wrap = self.overrides.wrap
         wrap(fit.epoch_loop.val_loop, "run", self._validate)
+        Validations(trainer, loop, self.overrides)
         wrap(trainer, "save_checkpoint", self._save)
         wrap(fit, "on_advance_end", self._end_epoch)
         wrap(fit, "on_run_end", self._end_run)
@@ -351,6 +353,7 @@ class _Fit:
     def end(self) -> None:
         loop = self._loop
         if loop.is_training:
+            loop.evaluations.channel.end()
             limits = (self.trainer.max_epochs or 0, self.trainer.max_steps)
             pairs = zip(self._limits, limits, strict=True)
             if any(first >= 0 and not 0 <= last <= first for first, last in pairs):

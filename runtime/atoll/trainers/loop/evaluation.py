@@ -150,7 +150,7 @@ class Evaluation:
             self._drawn[index] = seeds.Saved(generators())
         if index in (self._own[0], self._own[-1]):
             self._all.harmless.discard(self._name)
-            _raise_if_any(self._why_own() or _why_unsent(result, len(self._own)))
+            raise_if_any(self._why_own() or _why_unsent(result, len(self._own)))
             self._all.harmless.add(self._name)
 
     def result(self, batch: object, compute: Callable[[], Any]) -> Any:
@@ -167,7 +167,7 @@ class Evaluation:
         self._own, self._index, self._held = own, -1, None
         self._draws.restore()
         scan()
-        _raise_if_any("its loader's length is wrong" * (self._index + 1 != batches))
+        raise_if_any("its loader's length is wrong" * (self._index + 1 != batches))
 
     def _why_own(self) -> str:
         """Says why the batches of this scan cannot stand for another island's, or returns ""."""
@@ -178,7 +178,7 @@ class Evaluation:
     def _exchange(self, speed: int) -> tuple[list[int], int]:
         """Takes the other islands' results. Returns their speeds, and this island's rank."""
         engine, channel = self._all.engine, self._all.channel
-        _raise_if_any(_why_unsent(own := {index: self._results[index] for index in self._own}, 1))
+        raise_if_any(_why_unsent(own := {index: self._results[index] for index in self._own}, 1))
         sent = {"island": engine.session.island, "speed": speed, "results": own}
         data = zlib.compress(encoded(sent).numpy().tobytes())
         # An island that has entered since knows fewer results, and so has another key.
@@ -199,8 +199,8 @@ class Evaluation:
         return gathered(([part["speed"] for part in parts], heard.index(data)))[0]
 
 
-def _raise_if_any(why: str) -> None:
-    """Raises _Whole in all processes of the island, if one gives a reason."""
+def raise_if_any(why: str) -> None:
+    """Ends the scan in all processes of the island, if one says why it must."""
     if why := max(gathered(why)):
         raise _Whole(why)
 

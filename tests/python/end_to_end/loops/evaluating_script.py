@@ -8,15 +8,18 @@ evaluates the weights that an island has measured.
 
 import copy
 import json
+import logging
 import os
 import signal
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-sys.modules.setdefault("torchao", None)  # It only slows the imports.
 import torch
+
+sys.modules.setdefault("torchao", None)  # It only slows the imports.
 
 ROWS, BATCH, STEPS, EVERY = 46, 4, 12, 4
 BATCHES = -(-ROWS // BATCH)
@@ -207,7 +210,80 @@ def huggingface(run, *callbacks):
     return trainer
 
 
+# --- Lightning ------------------------------------------------------------------------------------
+
+
+def lightning_fit(run, *callbacks):
+    import lightning
+    import torchmetrics
+    from lightning.pytorch.callbacks import EarlyStopping
+    from torch.utils.data import DataLoader
+
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    torch.manual_seed(0)
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net, self.outputs = Net(run), []
+            self.auc = torchmetrics.AUROC("multiclass", num_classes=3)
+            kinds = (torchmetrics.Accuracy, torchmetrics.F1Score)
+            scores = [kind("multiclass", num_classes=3, average="macro") for kind in kinds]
+            self.scores = torchmetrics.MetricCollection(scores)
+
+        def training_step(self, batch, index):
+            return self.net(**batch)["loss"]
+
+        def validation_step(self, batch, index, dataloader_idx=0):
+            loss, logits = self.net(**batch).values()
+            self.log("val_loss", loss, sync_dist=True)
+            self.log_dict({"worst": loss, "last": float(index)}, reduce_fx="max")
+            if not dataloader_idx:
+                self.auc.update(logits, batch["labels"])
+                self.log("auc", self.auc)
+                self.log("of a batch", self.scores(logits, batch["labels"])["MulticlassAccuracy"])
+                self.log_dict(self.scores)
+            if run.quirk == "reads a metric":
+                self.log("so far", self.auc.compute())
+            return loss
+
+        def on_validation_batch_end(self, outputs, *_, **__):
+            self.outputs.append(float(outputs))
+
+        def on_validation_epoch_end(self):
+            self.log("kept", self.net.kept() + sum(self.outputs[::2]))
+            self.outputs.clear()
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), lr=0.05)
+
+    class Measures(lightning.Callback):
+        def on_validation_end(self, trainer, module):
+            run.measured(module, trainer.callback_metrics)
+
+    arguments = {"max_steps": STEPS, "val_check_interval": EVERY, "num_sanity_val_steps": 0}
+    quiet = dict.fromkeys(("enable_progress_bar", "enable_model_summary", "logger"), False)
+    quiet |= {"enable_checkpointing": False, "accelerator": "cpu"}
+    held_out = [DataLoader(rows_of(ROWS, seed), BATCH) for seed in (1, 2)]
+    has_two = run.quirk == "two data sets"
+    stopper = EarlyStopping("val_loss" + "/dataloader_idx_0" * has_two, patience=STEPS)
+    callbacks = [Measures(), stopper, *callbacks]
+    trainer = lightning.Trainer(callbacks=callbacks, **arguments | quiet | run.plan.arguments)
+    run.step = lambda: trainer.global_step
+    return trainer, Module(), DataLoader(rows_of(12 * STEPS, 0), 12), held_out[: 1 + has_two]
+
+
+# --- both -----------------------------------------------------------------------------------------
+
+
 def train(run):
+    if run.plan.task == "lightning":
+        from atoll.trainers.lightning import AtollCallback
+
+        trainer, *parts = lightning_fit(run, AtollCallback(**run.plan.options))
+        trainer.fit(*parts)
+        run.write("ended", best=0, weights=[float(part.sum()) for part in parts[0].parameters()])
+        return
     from atoll.trainers.huggingface import AtollCallback
 
     trainer = huggingface(run, AtollCallback(**run.plan.options))
@@ -219,10 +295,16 @@ def train(run):
 def alone(folder, plan, island, files):
     """Measures each file's weights without a job."""
     (own := Path(folder, f"alone-{island}")).mkdir(exist_ok=True)
-    trainer = huggingface(Run(own, plan | {"dies": ""}, island))
+    run = Run(own, plan | {"dies": ""}, island)
+    if run.plan.task == "lightning":
+        trainer, model, _, held_out = lightning_fit(run)
+        measure = partial(trainer.validate, model, held_out, verbose=False)
+    else:
+        trainer = huggingface(run)
+        model, measure = trainer.model, trainer.evaluate
     for file in files:
-        trainer.model.load_state_dict(torch.load(Path(folder, file)))
-        trainer.evaluate()
+        model.load_state_dict(torch.load(Path(folder, file)))
+        measure()
 
 
 if __name__ == "__main__" and "SIMULATED" not in globals():

@@ -1,4 +1,4 @@
-"""Islands divide an evaluation where that is exact, and measure what the same weights give alone."""
+"""Islands divide an evaluation where that is exact, and measure what the weights give alone."""
 
 import json
 from collections import Counter
@@ -61,14 +61,16 @@ def simulated(folder, islands=3, faults=(), **plan):
 
 def cases(*always, **named):
     marks = {True: pytest.mark.integration, False: pytest.mark.full}
-    return [pytest.param(case, id=name, marks=marks[name in always]) for name, case in named.items()]
+    return [
+        pytest.param(case, id=name, marks=marks[name in always]) for name, case in named.items()
+    ]
 
 
 @pytest.mark.parametrize(
     "plan",
     cases(
         "sft",
-        "classes",
+        "lightning",
         loss={},
         sft={"task": "sft"},
         dpo={"task": "dpo"},
@@ -78,6 +80,7 @@ def cases(*always, **named):
         own_loss={"quirk": "own loss"},
         by_length={"task": "sft", "arguments": {"train_sampling_strategy": "group_by_length"}},
         by_epoch={"arguments": {"eval_strategy": "epoch", "max_steps": -1, "num_train_epochs": 1}},
+        lightning={"task": "lightning"},
         blocking={"options": {"sync_every": 2}},
     ),
 )
@@ -90,8 +93,9 @@ def test_each_batch_is_computed_once(plan, tmp_path):
 
 
 @pytest.mark.full
-def test_several_data_sets(tmp_path):
-    outcome = simulated(tmp_path, quirk="two data sets")
+@pytest.mark.parametrize("task", ["regression", "lightning"])
+def test_several_data_sets(task, tmp_path):
+    outcome = simulated(tmp_path, task=task, quirk="two data sets")
     outcome.check_exact()
     assert outcome.parts(STEPS) == [8, 8, 8]
 
@@ -106,14 +110,20 @@ def test_several_data_sets(tmp_path):
         large={"quirk": "large predictions"},
         other_rows={"quirk": "other rows", "quirky": "b"},
         on_one_island={"quirk": "own loop", "quirky": "a"},
+        lightning={"task": "lightning", "quirk": "keeps outputs"},
         private={"options": {"private": True}},
         quorum={"options": {"method": None, "quorum": 1}},
     ),
 )
 def test_every_island_computes_all_where_that_may_matter(plan, tmp_path):
-    outcome = simulated(tmp_path, islands=2, task="logits", **plan)
+    outcome = simulated(tmp_path, islands=2, **{"task": "logits"} | plan)
     outcome.check_exact()
     assert {*outcome.computed.values()} == {BATCHES}
+
+
+@pytest.mark.full
+def test_a_step_that_reads_a_metric_gets_that_of_all_batches_before(tmp_path):
+    simulated(tmp_path, task="lightning", quirk="reads a metric").check_exact()
 
 
 @pytest.mark.full
