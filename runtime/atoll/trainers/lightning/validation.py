@@ -145,6 +145,7 @@ class _StandIn:
 
     def update(self, *args: Any, **kwargs: Any) -> None:
         _note(self._calls, self.path, "update", *args, **kwargs)
+        self._metric.update(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         """Anything else may read a state that lacks the other islands' batches."""

@@ -75,6 +75,8 @@ def whole(tensor):
 
 
 class Net(torch.nn.Module):
+    main_input_name = "x"
+
     def __init__(self, run):
         super().__init__()
         self.layer, self.run = torch.nn.Linear(4, 3), run
