@@ -46,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 _MOST_BYTES = 4 << 20
 """The results that a process sends. They take up to 64 ops, or 5 s with a round trip of 80 ms."""
-_MOST_LOST_S, _MOST_LOSSES = 1.0, 2
+_MOST_LOST_S = 1.0
+_MOST_LOSSES = 2
 """An evaluation is no longer divided once that has made it so much longer so many times in a row,
 as when loading its batches takes more time than computing them."""
 

@@ -338,9 +338,10 @@ class JobLoop:
         if (session := self._session) is None:
             return math.inf
         final: final_model.Copy = {}
+        if self._begun is not None:
+            self.evaluations.channel.end()
         try:
             if error is None:
-                self.evaluations.channel.end()
                 own = self.last_model.copy() if keeps_model else {}
                 self.stop()
                 final, loss = self.last_model.agreed(own, loss, self.kept)

@@ -7,6 +7,7 @@ evaluates the weights that an island has measured.
 """
 
 import copy
+import importlib
 import json
 import logging
 import os
@@ -22,6 +23,7 @@ import torch
 sys.modules.setdefault("torchao", None)  # It only slows the imports.
 
 ROWS, BATCH, STEPS, EVERY = 46, 4, 12, 4
+OWN_BATCH = 12 // int(os.getenv("WORLD_SIZE", "1"))
 BATCHES = -(-ROWS // BATCH)
 PLAN = {
     "task": "regression",
@@ -55,7 +57,12 @@ class Run:
             time.sleep(self.plan.step_s * rows * (4 if self.island == self.plan.slow else 1))
             return
         is_first_life = os.getenv("ATOLL_RESTART", "0") == "0"
-        if self.island == self.plan.dies and self.step() == 2 * EVERY and is_first_life:
+        if (
+            self.island == self.plan.dies
+            and not self.rank
+            and self.step() == 2 * EVERY
+            and is_first_life
+        ):
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("computed")
         self.pause()
@@ -185,9 +192,12 @@ def huggingface(run, *callbacks):
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     torch.manual_seed(0)
+    if run.plan.arguments.get("fsdp"):
+        sys.path.append(str(Path(__file__).parents[2] / "trainers"))
+        importlib.import_module("trainer_island").allow_fsdp_on_cpus()
     kind, configuration, parts = (language if run.plan.task in ("sft", "dpo") else regression)(run)
     arguments = {
-        "per_device_train_batch_size": 12 // int(os.getenv("WORLD_SIZE", "1")),
+        "per_device_train_batch_size": OWN_BATCH,
         "per_device_eval_batch_size": BATCH,
         "max_steps": STEPS,
         "learning_rate": 0.05,
@@ -272,7 +282,7 @@ def lightning_fit(run, *callbacks):
     callbacks = [Measures(), stopper, *callbacks]
     trainer = lightning.Trainer(callbacks=callbacks, **arguments | quiet | run.plan.arguments)
     run.step = lambda: trainer.global_step
-    return trainer, Module(), DataLoader(rows_of(12 * STEPS, 0), 12), held_out[: 1 + has_two]
+    return trainer, Module(), DataLoader(rows_of(12 * STEPS, 0), OWN_BATCH), held_out[: 1 + has_two]
 
 
 # --- both -----------------------------------------------------------------------------------------

@@ -1,7 +1,9 @@
 """Islands divide an evaluation where that is exact, and measure what the weights give alone."""
 
 import json
+import os
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import evaluating_script
@@ -10,6 +12,11 @@ import pytest
 from evaluating_script import BATCHES, EVERY, STEPS
 from loop_programs import Program
 from restart_jobs import Fault, History
+from trainer_job import IMPORTED, PATIENCE_S
+
+import forked
+from launched import run_islands
+from ports import free_port
 
 pytest.importorskip("trl")
 
@@ -19,7 +26,7 @@ from loop_traces import this_run
 out = this_run()[0]
 train(Run(out.parent, {plan!r}, out.name, lambda: log.pause()))
 """
-EVALUATED = range(EVERY, STEPS + 1, EVERY)
+_BEST = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": EVERY}
 
 
 class Outcome:
@@ -165,11 +172,59 @@ def test_the_others_compute_the_batches_of_an_island_that_dies(tmp_path):
 @pytest.mark.parametrize("at", [0, 4, _IN_SECOND, 8, 11])
 @pytest.mark.parametrize("kind", ["kill", "crash", "join", "outage", "sigterm", "stop"])
 def test_all_decide_alike_after_a_fault_in_an_evaluation(kind, at, tmp_path):
-    best = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": EVERY}
     fault = Fault(kind=kind, at=at, island="b", delay_s=0.03)
-    outcome = simulated(tmp_path, faults=[fault], arguments=best | {"learning_rate": 1.5})
+    outcome = simulated(tmp_path, faults=[fault], arguments=_BEST | {"learning_rate": 1.5})
     outcome.check_exact()
     last = {line["island"]: line for line in outcome.ended}
     ends = [(line["step"], line["best"], line["weights"]) for line in last.values()]
     assert len(ends) >= 2
     assert kind == "sigterm" or ends == ends[:1] * len(ends)
+
+
+# --- real jobs ------------------------------------------------------------------------------------
+
+
+def alone_in(processes, folder, plan, island, files):
+    """Does what `evaluating_script.alone` does, in so many processes."""
+    plan = plan | {"arguments": {k: v for k, v in plan["arguments"].items() if "fsdp" not in k}}
+    env = os.environ | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(processes))
+    words, started = [SCRIPT, folder, json.dumps(plan), island, *files], {}
+    for rank in map(str, range(processes)):
+        log, own = folder / f"alone-{rank}.log", env | {"RANK": rank, "LOCAL_RANK": rank}
+        started[log] = forked.start(words, log=log, env=own, imported=IMPORTED)
+    for log, process in started.items():
+        assert process.wait(PATIENCE_S) == 0, log.read_text()
+
+
+_FSDP = {"fsdp": True, "fsdp_config": {"version": 2}}
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(4 * PATIENCE_S)
+@pytest.mark.parametrize(
+    ("islands", "processes", "plan"),
+    [
+        pytest.param(3, 1, {"task": "classes", "arguments": _BEST}, id="classes"),
+        pytest.param(3, 2, {"task": "sft", "arguments": _BEST}, id="sft", marks=pytest.mark.full),
+        pytest.param(2, 2, {"task": "dpo", "arguments": _FSDP}, id="fsdp", marks=pytest.mark.full),
+        pytest.param(
+            2,
+            2,
+            {"task": "lightning", "arguments": {"devices": 2}},
+            id="lightning",
+            marks=pytest.mark.full,
+        ),
+    ],
+)
+def test_an_island_gets_sigkill_in_an_evaluation(islands, processes, plan, tmp_path):
+    plan = plan | {"dies": "island-1"}
+    size = {"islands": islands, "at_least": islands, "processes": processes}
+    said = run_islands(tmp_path, SCRIPT, tmp_path, json.dumps(plan), **size, imported=IMPORTED)
+    assert "SIGKILL" in said
+    outcome, batches = Outcome(tmp_path, plan), BATCHES // processes
+    outcome.check_exact(partial(alone_in, processes) if processes > 1 else evaluating_script.alone)
+    assert sum(outcome.parts(EVERY)) == batches + islands - 1
+    assert outcome.computed[2 * EVERY, "island-0"] == batches // (islands - 1)
+    ends = {line["island"]: (line["step"], line["best"], line["weights"]) for line in outcome.ended}
+    assert ends["island-0"] == ends[f"island-{islands - 1}"]
