@@ -12,7 +12,6 @@ import pytest
 from evaluating_script import BATCHES, EVERY, STEPS
 from loop_programs import Program
 from restart_jobs import Fault, History
-from trainer_job import IMPORTED, PATIENCE_S
 
 import forked
 from launched import run_islands
@@ -26,6 +25,10 @@ from loop_traces import this_run
 out = this_run()[0]
 train(Run(out.parent, {plan!r}, out.name, lambda: log.pause()))
 """
+_LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama", "lightning")
+IMPORTED = (*forked.TRAINING, *_LIBRARIES, "trl.trainer.grpo_trainer")
+"""The trainers' tests fork from a server with the same imports."""
+PATIENCE_S = 120.0
 _BEST = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": EVERY}
 
 
