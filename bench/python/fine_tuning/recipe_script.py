@@ -10,7 +10,7 @@ import peft
 import transformers
 import trl
 
-folder, recipe, rate, steps, seed, kill = Path(sys.argv[1]), *sys.argv[2:]
+folder, recipe, rate, steps, seed, twist = Path(sys.argv[1]), *sys.argv[2:]
 name, (task, weights), steps = (
     os.environ.get("ATOLL_ISLAND", "alone"),
     recipe.split("-"),
@@ -19,6 +19,8 @@ name, (task, weights), steps = (
 transformers.set_seed(int(seed))
 rows = datasets.Dataset.from_json(str(folder / "rows.jsonl"), cache_dir=str(folder / "cache"))
 rows = rows.select(range(16 * steps))
+if twist == "reordered":
+    rows = rows.shuffle(seed=100 + int(seed), keep_in_memory=True)
 if task == "sft":
     rows = rows.rename_column("chosen", "completion").remove_columns("rejected")
 
@@ -53,7 +55,7 @@ trainer = getattr(trl, f"{task.upper()}Trainer")(
     args=arguments,
     train_dataset=rows,
     peft_config=lora if weights == "lora" else None,
-    callbacks=[Kill()] if kill else [],
+    callbacks=[Kill()] if twist == "kill" else [],
 )
 trainer.train()
 trainer.save_model()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from statistics import median_low
 from typing import Any
 
 from atoll.control.monitoring.phrases import link_rate
 from atoll.control.progress.clock import progress_of
 from atoll.control.progress.report import RoundReport, Timing
-from atoll.control.progress.settings import FRESH, SLOW, SPEEDS, UNAIDED, WARM_UP, Settings
+from atoll.control.progress.settings import FRESH, QUIET, SLOW, SPEEDS, UNAIDED, WARM_UP, Settings
 from atoll.control.progress.state import ProgressState
 from atoll.control.progress.work import Work
 from atoll.methods.auto import forecast, recipe
@@ -63,7 +64,9 @@ class AutoPolicy:
         plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "inner_gain": 1.0}
         unaided = {UNAIDED: True} if self.given.get("inner_gain") == 1 else {}
         blocking = {"sync_every": 1, "delay_steps": 0, "codec": recipe.COARSE}
-        return {**blocking, **plain, **unaided, **self.given}
+        is_new = all(QUIET in settings for settings in islice(self.replayed.values(), 1))
+        quiet = {QUIET: True} if is_new and self.is_known and "inner_gain" not in self.given else {}
+        return {**blocking, **plain, **unaided, **quiet, **self.given}
 
     def choose(
         self,
@@ -86,6 +89,7 @@ class AutoPolicy:
             former = {**self.first, **progress_state.plan_of(round_ - 1).changed}
             memory["former"] = [former, round_]
         memory.setdefault("warms_up", self.warms_up and "sent" not in memory)
+        memory.setdefault("quiets", "sent" not in memory)
         # A job of release 0.5 has not counted them.
         memory.setdefault("shortened", progress_state.done.steps * ("sent" in memory))
         agreement = median_low(memory["agreement"] or [1.0])
@@ -113,6 +117,7 @@ class AutoPolicy:
             normalizes=self.normalizes,
             is_known=self.is_known,
             warms_up=memory["warms_up"],
+            quiets=memory["quiets"],
             divides=divides,
         )
         is_roomy = recipe.affords_every_step(self._with_codec(now, memory, recipe.FINE))

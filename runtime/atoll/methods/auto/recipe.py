@@ -11,7 +11,15 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from atoll.control.progress.settings import FRESH, LEAD, STEADY_GAIN, UNAIDED, WARM_UP, Settings
+from atoll.control.progress.settings import (
+    FRESH,
+    LEAD,
+    QUIET,
+    STEADY_GAIN,
+    UNAIDED,
+    WARM_UP,
+    Settings,
+)
 from atoll.training.rounds.schedule import ops_at_once
 
 COARSE, FINE = "two_bit", "int8"
@@ -101,6 +109,7 @@ class Situation:
         normalizes: Whether the inner optimizer takes steps of a fixed length, as Adam does.
         is_known: Whether atoll knows all inner optimizers.
         warms_up: False for a job that release 0.4 or an earlier one began, which keeps its rules.
+        quiets: False for a job that release 0.7 or an earlier one began. See `QUIET`.
         divides: Whether the islands divide the job's batch.
     """
 
@@ -119,6 +128,7 @@ class Situation:
     normalizes: bool = True
     is_known: bool = True
     warms_up: bool = True
+    quiets: bool = True
     divides: bool = False
 
     @property
@@ -157,6 +167,7 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         factor = 1.0 if fixed_gain else warm_up(now, usual)
         inner["inner_gain"] = round(inner["inner_gain"] * factor, 3)
         inner |= {WARM_UP: round(factor, 3)} if factor != 1 else {}
+        inner |= {QUIET: True} if now.quiets and not fixed_gain else {}
         counted = now.step + steps if now.warms_up else steps
         is_due = now.step >= _BUILDING_STEPS if now.divides else counted >= _DAMPED_STEPS
         inner |= {FRESH: FRESH_PART} if now.islands > 1 and is_due else {}

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from atoll.control.progress.settings import FRESH, STEADY_GAIN, UNAIDED, WARM_UP, Settings
+from atoll.control.progress.settings import FRESH, QUIET, STEADY_GAIN, UNAIDED, WARM_UP, Settings
 
 if TYPE_CHECKING:
     from atoll.model.optimizer_kinds import Kind
@@ -20,6 +20,13 @@ _LEAST_BETA1 = 0.8
 """A script that wants less momentum than this keeps its own, as adversarial training must."""
 _MOST_BETA2 = 0.99
 """A longer average would follow a rising gradient too slowly."""
+_LEAST_NEWEST = 1 / 16
+"""The gradient keeps this part in a quieted second moment, which bounds the step after a spike.
+So beyond nine islands, noisy weights move less than they do alone."""
+_YOUNG_STEPS, _STRIDE = 32, 4
+"""The momentum changes slowly, so later on its square is added for four steps at once."""
+_TOO_NOISY = 0.8
+"""A young momentum stands for the mean once its noise is within this part of what is allowed."""
 _RESTING = 2.0**-30
 """The factor of a step that is left out. An optimizer may divide by its learning rate."""
 _GOLDEN = (math.sqrt(5) - 1) / 2
@@ -33,6 +40,8 @@ class Step:
     Attributes:
         is_main: Whether the plan was made for it, as for the method's `inner`.
         can_damp: Whether the step adds exactly the gradients to a momentum that atoll can reach.
+        taken: The steps that the group's moments hold, or None if atoll cannot reach them.
+        share: The island's part of the job's batch.
         since_empty: The step's number, from 1, if the optimizer has just begun in mid-run without
             moments. Otherwise it is 0.
         is_coarse: Whether most of the group's trained weights have 16 bits.
@@ -43,10 +52,28 @@ class Step:
     islands: int = 1
     is_main: bool = True
     can_damp: bool = False
+    taken: int | None = None
+    share: float = 1.0
     since_empty: int = 0
     is_coarse: bool = False
     round: int = 0
     in_round: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quieting:
+    """Makes Adam's step on a share of the batch use the second moment of the whole batch.
+
+    Attributes:
+        kept, added: Before the step, exp_avg_sq becomes kept * exp_avg_sq + added * exp_avg^2.
+        values: Replaces the group's `betas` and `eps`.
+        lr_factor: Undoes the bias correction of that beta2, and applies that of the script's.
+    """
+
+    kept: float
+    added: float
+    values: Mapping[str, Any]
+    lr_factor: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +91,7 @@ class Applied:
     values: Mapping[str, Any]
     fresh: float = 0.0
     pulse: float = 1.0
+    quieting: Quieting | None = None
 
 
 def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
@@ -76,7 +104,8 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
     steady = plan.get(STEADY_GAIN, gain)
     if kind.is_sparse:  # Islands step in other rows, which an average only shortens.
         gain /= plan.get(WARM_UP, 1.0)
-    if not (step.is_main or kind.normalizes):  # Averaging does not shorten SGD's steps.
+    is_quiet = plan.get(QUIET, False) and step.taken is not None and _has_momentum(group)
+    if is_quiet or not (step.is_main or kind.normalizes):  # Averaging does not shorten these steps.
         gain, steady = gain / steady, 1.0
     factor, fresh = factor * gain, 0.0
     values: dict[str, Any] = {}
@@ -93,7 +122,7 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
                 beta1 = beta1**step.islands
             # The quasi-hyperbolic step of arXiv 1810.06801 goes along (1 - fresh) * momentum +
             # fresh * gradient. Adam computes that with this beta1; see `momentum_correction`.
-            if step.can_damp and isinstance(beta1, float) and beta1 >= _LEAST_BETA1:
+            if step.can_damp and _has_momentum(group):
                 fresh = plan.get(FRESH, 0.0)
                 beta1 = (1 - fresh) * max(beta1, _DAMPED_BETA) if fresh else beta1
             # An island's squared gradient is steady^2 times as noisy as the whole batch's.
@@ -104,7 +133,49 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
                 factor *= 1 - float(beta1) ** step.since_empty
     # A lone island trains like a plain loop, and may resume within a round.
     pulse = _pulse(gain, step) if step.is_coarse and gain < 1 and step.islands > 1 else 1.0
-    return Applied(lr_factor=factor, values=values, fresh=fresh, pulse=pulse)
+    quieting = _quieting({**group, **values}, step, fresh) if is_quiet and step.share < 1 else None
+    return Applied(lr_factor=factor, values=values, fresh=fresh, pulse=pulse, quieting=quieting)
+
+
+def _has_momentum(group: Mapping[str, Any]) -> bool:
+    match group.get("betas"):
+        case (float(beta1), float()):
+            return beta1 >= _LEAST_BETA1
+    return False
+
+
+def _quieting(group: Mapping[str, Any], step: Step, fresh: float) -> Quieting:
+    """Feeds the second moment with a mix of two squares, the gradient's and the momentum's.
+
+    Both have the square of the mean gradient. Of an island's noise the first has all, and the
+    second the part `steady_noise`. The mix has the part `share`, as the whole batch's gradient
+    does. A beta2 nearer to 1 gives the gradient its part, and the momentum's is added before.
+    """
+    (beta1, beta2), taken = group["betas"], step.taken or 0
+    slow = beta1 / (1 - fresh)
+    steady_noise = (1 - slow) / (1 + slow)
+    newest = max(_LEAST_NEWEST, (step.share - steady_noise) / (1 - steady_noise))
+    share, slower = newest + (1 - newest) * steady_noise, 1 - newest * (1 - beta2)
+    kept, added = 1.0, 0.0
+    # Sums of four steps would round otherwise than those of a bf16 Adam do.
+    is_each = taken < _YOUNG_STEPS or step.is_coarse
+    if taken and (steps := 1 if is_each else _STRIDE * (taken % _STRIDE == 1)):
+        filled = 1.0 if fresh else 1 - beta1**taken
+        noise = steady_noise * (2 - filled) / filled
+        if noise < steady_noise + _TOO_NOISY * (share - steady_noise):
+            # A young momentum has more noise. So it also replaces some of the earlier squares.
+            weight = newest * (1 - share) / (share - noise)
+            replaced = (newest + weight - 1) / (1 - beta2**taken)
+        else:  # The first gradients are taken for noise.
+            weight, replaced = (share - newest) / noise, 0.0
+        kept = ((beta2 - (1 - beta2) * replaced) / slower) ** steps
+        added = steps * (1 - beta2) * weight / filled**2 / slower
+    bias = (1 - beta2 ** (taken + 1)) / (1 - slower ** (taken + 1))
+    bias = bias if group.get("bias_correction", True) else 1.0
+    # A compiled step is compiled anew for each eps, so it has few values.
+    eps = group["eps"] * math.sqrt(2 ** round(math.log2(bias)))
+    values = {"betas": (beta1, slower), "eps": eps}
+    return Quieting(kept=kept, added=added, values=values, lr_factor=math.sqrt(bias))
 
 
 def _pulse(gain: float, step: Step) -> float:

@@ -15,20 +15,19 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections import defaultdict
 from functools import wraps
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from atoll.control.progress.settings import FRESH, Adjustable, Settings
+from atoll.control.progress.settings import FRESH, QUIET, Adjustable, Settings
 from atoll.model import remote
 from atoll.model.optimizer_kinds import can_hook, is_wrapper, kind_of, overrides_step
 from atoll.model.optimizers import begins_step, kinds_of, name_of, parts_of, state_of, stepped_by
-from atoll.model.tensors import shard_of
 from atoll.restoring.schedules import copy_of
 from atoll.training.job import stepping
-from atoll.training.job.inner_rules import Step, applied, momentum_correction
+from atoll.training.job.adam_moments import StepCounts, correct_momentum, mix_squares
+from atoll.training.job.inner_rules import Quieting, Step, applied, momentum_correction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -62,6 +61,8 @@ class InnerStep(Adjustable):
         self._unseen = 0
         self.plan: Settings = {}
         self.islands: Callable[[], int] = lambda: 1
+        self.share: Callable[[], float] = lambda: 1 / self.islands()
+        """Returns this island's part of the job's batch."""
         self.round = 0
         self.job: JobRate | None = None
         """Its learning rates are used whenever they overrule the script's."""
@@ -191,6 +192,8 @@ class _Hooks:
         self.last: list[tuple[Group, Group, Group]] = []  # each group, its own and applied values
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
         self._damped: list[tuple[Group, float]] = []
+        self._quieted: list[tuple[Group, Quieting]] = []
+        self._counts = StepCounts()
         self._tensors: dict[tuple[int, str], torch.Tensor] = {}
         self._products: dict[int, tuple[int, torch.Tensor, float]] = {}  # see `_before_change`
         self._eager = cast("Any", torch.compiler).disable
@@ -228,19 +231,22 @@ class _Hooks:
             return None  # A hook that the script has only just added would get the applied values.
         if begins_step(optimizer):
             self._in_round += self._has_stepped
+            self._counts.begin_step()
             self._has_stepped, self._since_empty = True, self._count_ramp(optimizer)
         since_empty = self._since_empty
         self._apply(optimizer, since_empty)
         closure: Any = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if not callable(closure) or remote.is_remote(optimizer):
+            self._mix_squares(optimizer)
             return None
-        restore, apply = self._eager(self._restore), self._eager(self._apply)
+        restore, apply, mix = map(self._eager, (self._restore, self._apply, self._mix_squares))
 
         @wraps(closure, updated=())
         def with_own_values(*arguments: Any, **options: Any) -> Any:
             restore()
             result = closure(*arguments, **options)
             apply(optimizer, since_empty)
+            mix(optimizer)
             return result
 
         if "closure" in kwargs:
@@ -251,6 +257,8 @@ class _Hooks:
         self._restore()  # A step may have raised.
         owner, is_remote = self._owner, remote.is_remote(optimizer)
         self.last = [] if begins_step(optimizer) else self.last
+        can_quiet = QUIET in owner.plan and self._kind.is_torch_adam and not is_remote
+        can_quiet = can_quiet and not _is_capturing()
         for number, group in enumerate(optimizer.param_groups):
             if number not in self._coarse:  # An elastic island's workers have master weights.
                 self._coarse[number] = not is_remote and _is_coarse(group)
@@ -259,6 +267,8 @@ class _Hooks:
                 islands=owner.islands(),
                 is_main=self.is_main,
                 can_damp=self._kind.is_torch_adam and self._adds_gradients(group, is_remote),
+                taken=self._counts.of(optimizer, group) if can_quiet else None,
+                share=owner.share(),
                 since_empty=since_empty,
                 is_coarse=self._coarse[number],
                 round=owner.round,
@@ -270,8 +280,11 @@ class _Hooks:
 
                 plan = former_auto.with_cut(plan, self._name, group, rate)
             result = applied(_with_plain_betas(group), plan, step)
-            factor = result.lr_factor * result.pulse
-            values = {"lr": self._scaled(number, rate, factor), **result.values}
+            factor, values = result.lr_factor * result.pulse, {**result.values}
+            if quieting := result.quieting:
+                factor, values = factor * quieting.lr_factor, {**values, **quieting.values}
+                self._quieted.append((group, quieting))
+            values["lr"] = self._scaled(number, rate, factor)
             if "betas" in values:
                 values["betas"] = self._like_own(number, group["betas"], values["betas"])
             if is_remote:  # The workers of an elastic island correct their momentum themselves.
@@ -279,11 +292,18 @@ class _Hooks:
             elif result.fresh:
                 self._damped.append((group, result.fresh))
             own = {key: group.get(key) for key in ("lr", "betas", "weight_decay")}
-            mean = {} if result.pulse == 1 else {"lr": rate * result.lr_factor}
-            self.last.append((group, own | {"lr": copy_of(own["lr"])}, values | mean))
+            # Reports leave out what does not change the mean length of the steps.
+            mean = rate * result.lr_factor if result.pulse != 1 or quieting else values["lr"]
+            shown = {**result.values, "lr": mean}
+            self.last.append((group, own | {"lr": copy_of(own["lr"])}, shown))
             for key, value in values.items():
                 self._replaced.append((group, key, group.get(key), value))
                 group[key] = value
+
+    def _mix_squares(self, optimizer: torch.optim.Optimizer) -> None:
+        for group, quieting in self._quieted:
+            if quieting.added:
+                mix_squares(optimizer, group, quieting.kept, quieting.added)
 
     def _adds_gradients(self, group: Group, is_remote: bool) -> bool:
         """Returns whether a step of torch's Adam adds exactly the gradients to `exp_avg`."""
@@ -338,7 +358,7 @@ class _Hooks:
         if self._damped and not getattr(optimizer, "found_inf", None):
             scale = options.get("grad_scale", 1.0)  # DeepSpeed's CPUAdam clips in its kernel.
             for group, fresh in self._damped:
-                _correct_momentum(optimizer, group, momentum_correction(fresh), scale)
+                correct_momentum(optimizer, group, momentum_correction(fresh), scale)
         if not self._has_warned and self._has_set_rate():
             self._has_warned = True
             logger.warning(
@@ -366,6 +386,7 @@ class _Hooks:
 
     def _restore(self) -> None:
         self._damped.clear()
+        self._quieted.clear()
         while self._replaced:
             group, key, own, used = self._replaced.pop()
             if own is None:
@@ -378,24 +399,9 @@ class _Hooks:
         self._products.clear()
 
 
-def _correct_momentum(
-    optimizer: torch.optim.Optimizer, group: Group, weight: float, scale: float
-) -> None:
-    alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
-    with torch.no_grad():
-        for parameter in (one for one in group["params"] if one.grad is not None):
-            pair = optimizer.state[parameter]["exp_avg"], parameter.grad
-            if len({getattr(one, "placements", None) for one in pair}) == 1:
-                pair = shard_of(pair[0]), shard_of(pair[1])
-            if scale != 1:
-                pair[0].mul_(1 - weight).add_(pair[1], alpha=weight * scale)
-            elif pair[0].dtype == pair[1].dtype:
-                alike[type(pair[0]), pair[0].device, pair[0].dtype].append(pair)
-            else:  # One by one, because all casts together would be a copy of the gradients.
-                pair[0].lerp_(pair[1].to(pair[0].dtype), weight)
-        for pairs in alike.values():
-            momenta, gradients = zip(*pairs, strict=True)
-            torch._foreach_lerp_(momenta, gradients, weight)
+def _is_capturing() -> bool:
+    """Returns whether a CUDA graph records the step, and would repeat its values for ever."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
 def _is_coarse(group: Group) -> bool:

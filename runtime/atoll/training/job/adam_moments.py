@@ -1,0 +1,92 @@
+"""Corrects the moments of torch's and DeepSpeed's Adam, before and after its own step.
+
+`inner_rules` has the equations. The moments always mean what they mean in a plain Adam, so a
+checkpoint suits a run without atoll. No gradient is changed, and nothing is allocated.
+
+Thread: the user's.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+import torch
+
+from atoll.model.tensors import shard_of
+
+Group = dict[str, Any]
+
+_TRUSTED_STEPS = 64
+"""A count on an accelerator is read again after so many steps, since a step may be skipped."""
+
+
+class StepCounts:
+    """Tells how many steps the moments of a group hold, and seldom waits for an accelerator."""
+
+    def __init__(self) -> None:
+        self._read: dict[int, tuple[torch.Tensor, int, int]] = {}  # the value, and the steps since
+
+    def of(self, optimizer: torch.optim.Optimizer, group: Group) -> int:
+        """Returns the count of the tensor that has taken the most steps, among its last and its
+        first. DeepSpeed's fused Adam counts only in the last."""
+        states = _states_of(optimizer, group)
+        return max((self._value(state["step"]) for state in states[:1] + states[-1:]), default=0)
+
+    def _value(self, count: torch.Tensor | float) -> int:
+        if not isinstance(count, torch.Tensor) or count.is_cpu:
+            return int(count)
+        if id(count) not in self._read:
+            self._read[id(count)] = count, int(count), 0
+        return sum(self._read[id(count)][1:])
+
+    def begin_step(self) -> None:
+        self._read = {
+            key: (count, value, since + 1)
+            for key, (count, value, since) in self._read.items()
+            if since < _TRUSTED_STEPS
+        }
+
+
+@torch.no_grad()
+def mix_squares(optimizer: torch.optim.Optimizer, group: Group, kept: float, added: float) -> None:
+    """Sets exp_avg_sq = kept * exp_avg_sq + added * exp_avg^2."""
+    alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
+    for state in _states_of(optimizer, group):
+        pair = _real(state["exp_avg_sq"]), _real(state["exp_avg"])
+        alike[type(pair[0]), pair[0].device, pair[0].dtype].append(pair)
+    for pairs in alike.values():
+        squares, momenta = zip(*pairs, strict=True)
+        torch._foreach_mul_(squares, kept)
+        torch._foreach_addcmul_(squares, momenta, momenta, added)
+
+
+def correct_momentum(
+    optimizer: torch.optim.Optimizer, group: Group, weight: float, scale: float
+) -> None:
+    """Moves exp_avg by `weight` toward the gradient times `scale`."""
+    alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
+    with torch.no_grad():
+        for parameter in (one for one in group["params"] if one.grad is not None):
+            pair = optimizer.state[parameter]["exp_avg"], parameter.grad
+            if len({getattr(one, "placements", None) for one in pair}) == 1:
+                pair = shard_of(pair[0]), shard_of(pair[1])
+            if scale != 1:
+                pair[0].mul_(1 - weight).add_(pair[1], alpha=weight * scale)
+            elif pair[0].dtype == pair[1].dtype:
+                alike[type(pair[0]), pair[0].device, pair[0].dtype].append(pair)
+            else:  # One by one, because all casts together would be a copy of the gradients.
+                pair[0].lerp_(pair[1].to(pair[0].dtype), weight)
+        for pairs in alike.values():
+            momenta, gradients = zip(*pairs, strict=True)
+            torch._foreach_lerp_(momenta, gradients, weight)
+
+
+def _states_of(optimizer: torch.optim.Optimizer, group: Group) -> list[dict[str, Any]]:
+    """Returns the states that the next step will advance."""
+    states = (optimizer.state.get(tensor) for tensor in group["params"] if tensor.grad is not None)
+    return [*filter(None, states)]
+
+
+def _real(moment: torch.Tensor) -> torch.Tensor:
+    return torch.view_as_real(own) if (own := shard_of(moment)).is_complex() else own
