@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from atoll.training.job.round_controller import RoundController
     from atoll.training.rounds.checks import OpChecks
     from atoll.training.rounds.ops import Exchanged, Staged
+    from atoll.training.rounds.rare_tokens import RareTokens
     from atoll.training.rounds.shares import Settled, Shares
     from atoll.training.rounds.state.shared import RoundState
 
@@ -45,10 +46,11 @@ class Accounting:
         commands: OperatorCommands,
         shares: Shares,
         checks: OpChecks,
+        rare_tokens: RareTokens | None,
     ) -> None:
         self._shared, self._session, self._checks = shared, shared.session, checks
         self.tally, self.controller, self.commands = tally, controller, commands
-        self.shares = shares
+        self.shares, self._rare_tokens = shares, rare_tokens
         self.targets = TargetWeight(tally, inner, shared.island)
         self._ops_s: deque[float] = deque(maxlen=shared.fragments)  # how long the last ones took
         self._answer: Answer | None = None
@@ -86,6 +88,7 @@ class Accounting:
             buffers=buffers,
             bounds=shared.attached.bounds.news(clamps),
             frozen=shared.attached.frozen_to_send(may_end=may_end),
+            squares=self._rare_tokens and self._rare_tokens.to_send(staged),
         )
         replicas = shared.layout.replicas if counts else None
         return replace(
@@ -109,6 +112,8 @@ class Accounting:
             has_buffers=shared.attached.shares_buffers,
         )
         shared.attached.merge(staged.says, heard, exchanged.weights)
+        if self._rare_tokens is not None:
+            self._rare_tokens.take(staged, exchanged, heard)
         settled = None
         if closes(staged.index, shared.fragments):
             of_each = heard or [op_metadata.Metadata()] * len(exchanged.notes)

@@ -41,6 +41,7 @@ from atoll.training.rounds.accounting import Accounting
 from atoll.training.rounds.checks import OpChecks
 from atoll.training.rounds.exchange_thread import Inline, RightOfWay
 from atoll.training.rounds.op_queue import OpQueue
+from atoll.training.rounds.rare_tokens import RareTokens
 from atoll.training.rounds.schedule import Do, closes
 from atoll.training.rounds.script.side import ScriptSide
 from atoll.training.rounds.serving.server import StateServer
@@ -133,6 +134,10 @@ class Rounds:
             commands=commands,
             shares=shares,
             checks=checks,
+            # With a quorum, a result may arrive in the middle of the optimizer's step.
+            rare_tokens=None
+            if schedule.counts_partial_rounds
+            else RareTokens(shared, model, inner),
         )
         self.script = ScriptSide(
             shared,

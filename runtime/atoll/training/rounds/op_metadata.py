@@ -12,6 +12,7 @@ little-endian.
     buffers  a window of values, length  if the model has buffers      model/buffers.py
     bounds   JSON, length, b0 0d a7 c1   if the script has new clamps  shared_bounds.py
     frozen   JSON, length, f0 2e a7 c1   if it has changed such ones   model/frozen.py
+    squares  means, length, 5a 0e a7 c1  now and then, in `Auto`       rare_tokens.py
 
 All but the size go only with the op that closes a round, and not from an island that is late or
 left out. A reader takes the size from the front and the others from the end; the stream's part is
@@ -31,6 +32,7 @@ from atoll.training.rounds.outliers.rule import SIZE_BYTES, Size, sizes_in
 
 _BOUNDS_MARK = b"\xb0\x0d\xa7\xc1"
 _FROZEN_MARK = b"\xf0\x2e\xa7\xc1"
+_SQUARES_MARK = b"\x5a\x0e\xa7\xc1"
 _LENGTH_BYTES = 2
 
 
@@ -46,6 +48,7 @@ class Metadata:
     buffers: bytes | None = None
     bounds: bytes | None = None
     frozen: bytes | None = None
+    squares: bytes | None = None
 
     def packed(self) -> bytes:
         data = (b"" if self.size is None else self.size.packed()) + self.stream
@@ -53,11 +56,13 @@ class Metadata:
         if self.report is not None:
             data = reports.appended(data, self.report)
         data += _framed(self.buffers) + _framed(self.bounds, _BOUNDS_MARK)
-        return data + _framed(self.frozen, _FROZEN_MARK)
+        return data + _framed(self.frozen, _FROZEN_MARK) + _framed(self.squares, _SQUARES_MARK)
 
     def fitted(self) -> Metadata:
-        """Returns the memo without the buffers and the bounds that would leave no room for the
-        size. They can wait for another round."""
+        """Returns the memo without the parts that would leave no room for the size, and can wait
+        for another round."""
+        if self.squares and len(self.packed()) + SIZE_BYTES > MAX_MEMO_BYTES:
+            return replace(self, squares=None).fitted()
         room = MAX_MEMO_BYTES - SIZE_BYTES - len(replace(self, buffers=None, bounds=None).packed())
         buffers, bounds = self.buffers, self.bounds
         if buffers and len(buffers) + _LENGTH_BYTES > room:
@@ -75,7 +80,9 @@ def unpacked(memos: Sequence[bytes], *, has_answer: bool, has_buffers: bool) -> 
     heard = []
     for rank, whole in enumerate(memos):
         data, bounds, buffers, answer = whole[SIZE_BYTES if sizes else 0 :], None, None, None
-        frozen = None
+        frozen = squares = None
+        if data.endswith(_SQUARES_MARK):
+            data, squares = _split(data.removesuffix(_SQUARES_MARK))
         if data.endswith(_FROZEN_MARK):
             data, frozen = _split(data.removesuffix(_FROZEN_MARK))
         if data.endswith(_BOUNDS_MARK):
@@ -87,7 +94,7 @@ def unpacked(memos: Sequence[bytes], *, has_answer: bool, has_buffers: bool) -> 
             data, answer = _split(data)
         size = sizes[rank] if sizes else None
         own = Metadata(size=size, stream=data, answer=answer, report=report, buffers=buffers)
-        heard.append(replace(own, bounds=bounds, frozen=frozen))
+        heard.append(replace(own, bounds=bounds, frozen=frozen, squares=squares))
     return heard
 
 
