@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from atoll.control.progress.settings import SLOW, Settings, check
+from atoll.control.progress.settings import QUIET, SLOW, STEADY_GAIN, Settings, check
 from atoll.control.progress.state import RULES, RoundPlan, known_rules
 from atoll.errors import MisuseError
 from atoll.system import rotation
@@ -101,8 +101,9 @@ def take_rules(record: dict[int, dict[str, Any]]) -> int:
     return int(max([settings.pop("rules", 1) for settings in record.values()]))
 
 
-def describe(chosen: Settings, fragments: int = 1) -> tuple[str, str]:
+def describe(chosen: Settings, fragments: int = 1, *, is_adam: bool = True) -> tuple[str, str]:
     """Returns what several islands do with these settings, without a subject, and the settings."""
+    needless = chosen.get(STEADY_GAIN, 1) if is_adam and chosen.get(QUIET) else 1
     steps, delay = chosen["sync_every"], min(chosen["delay_steps"], chosen["sync_every"] - 1)
     pieces = f", in {fragments} fragments," if fragments > 1 else ""
     meanwhile = "train on meanwhile" if delay else "wait for the result"
@@ -112,7 +113,7 @@ def describe(chosen: Settings, fragments: int = 1) -> tuple[str, str]:
         *([f"overlap {_steps(delay)}"] if delay else []),
         f"outer learning rate {chosen['outer_lr']:g}",
         f"outer momentum {chosen['outer_momentum']:g}",
-        f"inner learning rate x {chosen['inner_gain']:.2g}",
+        f"inner learning rate x {chosen['inner_gain'] / needless:.2g}",
         *(f"{_steps(own)} a round on the slow {name}" for name, own in slow.items() if own < steps),
     ]
     return f"average their updates {every(steps)}{pieces} and {meanwhile}", ", ".join(settings)

@@ -42,7 +42,8 @@ class Logbook:
         memory, islands = rounds.controller.progress_state.memory, len(rounds.shared.ledger.shares)
         cost = self._policy.exchange_steps(memory, chosen.get("codec"), islands)
         takes = "takes" if self._policy.assumed_steps is None else "is assumed to take"
-        doing, settings = decisions.describe(chosen, rounds.fragments)
+        is_adam = rounds.accounting.commands.rate.is_quiet
+        doing, settings = decisions.describe(chosen, rounds.fragments, is_adam=is_adam)
         what = f"{islands} islands {doing}; an exchange {takes} {float(f'{cost:.2g}'):g} steps"
         if islands <= 1:
             pieces = f", in {rounds.fragments} fragments" if rounds.fragments > 1 else ""

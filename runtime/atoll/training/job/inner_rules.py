@@ -25,8 +25,7 @@ _LEAST_NEWEST = 1 / 16
 So beyond nine islands, noisy weights move less than they do alone."""
 _YOUNG_STEPS, _STRIDE = 32, 4
 """The momentum changes slowly, so later on its square is added for four steps at once."""
-_TOO_NOISY = 0.8
-"""A young momentum stands for the mean once its noise is within this part of what is allowed."""
+_MOST_REPLACED = 2 / 3
 _RESTING = 2.0**-30
 """The factor of a step that is left out. An optimizer may divide by its learning rate."""
 _GOLDEN = (math.sqrt(5) - 1) / 2
@@ -162,14 +161,14 @@ def _quieting(group: Mapping[str, Any], step: Step, fresh: float) -> Quieting:
     if taken and (steps := 1 if is_each else _STRIDE * (taken % _STRIDE == 1)):
         filled = 1.0 if fresh else 1 - beta1**taken
         noise = steady_noise * (2 - filled) / filled
-        if noise < steady_noise + _TOO_NOISY * (share - steady_noise):
-            # A young momentum has more noise. So it also replaces some of the earlier squares.
-            weight = newest * (1 - share) / (share - noise)
-            replaced = (newest + weight - 1) / (1 - beta2**taken)
-        else:  # The first gradients are taken for noise.
+        # A young momentum has more noise. So it also replaces some of the earlier squares.
+        weight = newest * (1 - share) / (share - noise) if noise < share else math.inf
+        replaced = (1 - beta2) * (newest + weight - 1) / (1 - beta2**taken)
+        if replaced > _MOST_REPLACED * beta2:  # The first gradients are taken for noise.
             weight, replaced = (share - newest) / noise, 0.0
-        kept = ((beta2 - (1 - beta2) * replaced) / slower) ** steps
-        added = steps * (1 - beta2) * weight / filled**2 / slower
+        each = (beta2 - replaced) / slower
+        kept, added = each**steps, (1 - beta2) * weight / filled**2 / slower
+        added *= math.fsum(each**later for later in range(steps))
     bias = (1 - beta2 ** (taken + 1)) / (1 - slower ** (taken + 1))
     bias = bias if group.get("bias_correction", True) else 1.0
     # A compiled step is compiled anew for each eps, so it has few values.

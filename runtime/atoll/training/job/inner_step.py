@@ -110,6 +110,11 @@ class InnerStep(Adjustable):
         return [one for hooks in self._hooks if (one := hooks.optimizer()) is not None]
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether the main optimizer's latest step has done without the steady gain."""
+        return any(hooks.is_main and hooks.is_quiet for hooks in self._hooks)
+
+    @property
     def settings(self) -> Settings:
         values = {"lr_scale": 1.0, **self.plan}
         names = ("lr_scale", "inner_gain") if self._is_possible else ()
@@ -193,7 +198,7 @@ class _Hooks:
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
         self._damped: list[tuple[Group, float]] = []
         self._quieted: list[tuple[Group, Quieting]] = []
-        self._counts = StepCounts()
+        self._counts, self.is_quiet = StepCounts(), False
         self._tensors: dict[tuple[int, str], torch.Tensor] = {}
         self._products: dict[int, tuple[int, torch.Tensor, float]] = {}  # see `_before_change`
         self._eager = cast("Any", torch.compiler).disable
@@ -281,6 +286,7 @@ class _Hooks:
                 plan = former_auto.with_cut(plan, self._name, group, rate)
             result = applied(_with_plain_betas(group), plan, step)
             factor, values = result.lr_factor * result.pulse, {**result.values}
+            self.is_quiet = result.quieting is not None
             if quieting := result.quieting:
                 factor, values = factor * quieting.lr_factor, {**values, **quieting.values}
                 self._quieted.append((group, quieting))

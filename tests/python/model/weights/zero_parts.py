@@ -16,7 +16,7 @@ from on_cpus import deepspeed
 from torch import nn
 
 import atoll
-from atoll.control.progress.settings import FRESH
+from atoll.control.progress.settings import FRESH, QUIET
 from atoll.model.computed import ComputeCheck
 from atoll.model.libraries.deepspeed import zero
 from atoll.model.objects.stateful import stateful_of
@@ -36,7 +36,7 @@ CONFIGS = {
     "3-hpz": on_cpus.config(3, zero_hpz_partition_size=2),
     "3-sub-groups": on_cpus.config(3, sub_group_size=30),
 }
-PLAN = {"inner_gain": 2.0, "lr_scale": 0.5, FRESH: 0.3}
+PLAN = {"inner_gain": 2.0, "lr_scale": 0.5, FRESH: 0.3, QUIET: True}
 
 
 def make(config: dict, kind: type = torch.optim.AdamW):
@@ -155,6 +155,7 @@ def with_rules(config: dict, kind: type = torch.optim.AdamW, plan=PLAN) -> torch
     _held, inner = adopt(engine.module, inner)
     rules = InnerStep(inner, acts=True)
     rules.adjust(plan)
+    rules.count_islands_with(lambda: 3)
     rules.ramp_fresh()
     train(engine, 8, rules.after_step)
     return torch.cat([*whole(engine.module).values()])
@@ -163,7 +164,10 @@ def with_rules(config: dict, kind: type = torch.optim.AdamW, plan=PLAN) -> torch
 def check_rules(*kinds: tuple[dict, type]) -> None:
     """In fp32 without ZeRO, DeepSpeed steps torch's optimizer as a plain loop does."""
     expected = with_rules(CONFIGS["0-fp32"])
-    assert not expected.allclose(with_rules(CONFIGS["0-fp32"], plan=PLAN | {FRESH: 0.0}), atol=1e-4)
+    for rule in (FRESH, QUIET):
+        assert not expected.allclose(
+            with_rules(CONFIGS["0-fp32"], plan=PLAN | {rule: 0}), atol=1e-4
+        )
     for config, kind in kinds:
         torch.testing.assert_close(with_rules(config, kind), expected, atol=1e-5, rtol=0)
 

@@ -99,3 +99,14 @@ def test_bounds_and_buffers_give_way_when_the_memo_is_full():
 
     parts = [(memo.buffers, memo.bounds) for memo in map(fitted, (0, 1, 12, 13))]
     assert parts == [(b"buffers", b"bounds"), (b"buffers", None), (b"buffers", None), (b"", None)]
+
+
+def test_the_means_of_rows_come_last_and_give_way_first():
+    own = replace(WHOLE, frozen=b"frozen", squares=b"means")
+    assert own.packed().endswith(b"\xf0\x2e\xa7\xc1means\5\0\x5a\x0e\xa7\xc1")
+    assert unpacked([own.packed(), WHOLE.packed()], has_answer=True, has_buffers=True) == [
+        own,
+        WHOLE,
+    ]
+    full = replace(own, size=None, stream=bytes(MAX_MEMO_BYTES - len(own.packed()) + 7))
+    assert full.fitted() == replace(full, squares=None)
