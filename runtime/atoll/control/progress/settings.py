@@ -26,8 +26,8 @@ UNAIDED = "unaided"
 FRESH = "fresh"
 """A policy may add this setting: the newest gradient's part in the steps of torch's Adam."""
 QUIET = "quiet"
-"""A policy may add this setting: torch's Adam gets the second moment of the job's whole batch, in
-place of the steady gain."""
+"""A policy may add this setting: torch's Adam gets the second moment of the whole batch that the
+islands divide, in place of the steady gain."""
 LEAD = "lead"
 """A policy may add this setting: a factor on what an island sends in two bits, which makes up for
 the part of a Delta that they drop. Error feedback takes any excess back."""

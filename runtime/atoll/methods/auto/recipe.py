@@ -167,7 +167,7 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         factor = 1.0 if fixed_gain else warm_up(now, usual)
         inner["inner_gain"] = round(inner["inner_gain"] * factor, 3)
         inner |= {WARM_UP: round(factor, 3)} if factor != 1 else {}
-        inner |= {QUIET: True} if now.quiets and not fixed_gain else {}
+        inner |= {QUIET: True} if now.quiets and now.divides and not fixed_gain else {}
         counted = now.step + steps if now.warms_up else steps
         is_due = now.step >= _BUILDING_STEPS if now.divides else counted >= _DAMPED_STEPS
         inner |= {FRESH: FRESH_PART} if now.islands > 1 and is_due else {}

@@ -40,7 +40,7 @@ class Step:
         is_main: Whether the plan was made for it, as for the method's `inner`.
         can_damp: Whether the step adds exactly the gradients to a momentum that atoll can reach.
         taken: The steps that the group's moments hold, or None if atoll cannot reach them.
-        share: The island's part of the job's batch.
+        share: The island's part of a divided batch.
         since_empty: The step's number, from 1, if the optimizer has just begun in mid-run without
             moments. Otherwise it is 0.
         is_coarse: Whether most of the group's trained weights have 16 bits.

@@ -61,8 +61,8 @@ class InnerStep(Adjustable):
         self._unseen = 0
         self.plan: Settings = {}
         self.islands: Callable[[], int] = lambda: 1
-        self.share: Callable[[], float] = lambda: 1 / self.islands()
-        """Returns this island's part of the job's batch."""
+        self.share: Callable[[], float] = lambda: 1.0
+        """Returns this island's part of a divided batch."""
         self.round = 0
         self.job: JobRate | None = None
         """Its learning rates are used whenever they overrule the script's."""
