@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import atoll
+from atoll.control.progress.report import RoundReport, Timing
 from atoll.control.progress.settings import check
 from atoll.control.progress.stability import largest_stable_lr
 from atoll.control.progress.state import ProgressState, RoundPlan
@@ -285,6 +286,25 @@ def test_a_divided_batch_is_damped_once_the_momentum_has_built_up():
     now = recipe.Situation(islands=4, step=0, total_steps=100, exchange_steps=0.4, divides=True)
     damped = [step for step in range(100) if "fresh" in recipe.choose(replace(now, step=step), {})]
     assert damped == [*range(40, 100)]
+
+
+@pytest.mark.parametrize(
+    ("memory", "facts", "is_quiet"),
+    [
+        ({}, {}, True),
+        ({"sent": 9, "gain": 2.0}, {}, False),  # Release 0.7 has begun it.
+        ({}, {"given": {"inner_gain": 2}}, False),
+        ({}, {"is_known": False}, False),
+    ],
+)
+def test_only_a_new_job_that_divides_its_batch_is_quieted(memory, facts, is_quiet):
+    policy, state = AutoPolicy(**facts), ProgressState(memory=memory)
+    for load in (0.0, 1.0):
+        reports = [RoundReport(work=Work(1, 4), timing=Timing("a", 1.0, 1.0, 0.5, load=load))]
+        plan, _ = policy.choose(state, reports, round_=2, islands=4)
+        assert ("quiet" in plan) == bool(is_quiet and load)
+    assert ("quiet" in policy.first) == (is_quiet or bool(memory))
+    assert "quiet" not in replace(policy, replayed={2: {"inner_gain": 2.0}}).first
 
 
 @pytest.mark.parametrize("common", [0.0, 0.05, 0.2, 0.6])

@@ -39,8 +39,8 @@ class Step:
     Attributes:
         is_main: Whether the plan was made for it, as for the method's `inner`.
         can_damp: Whether the step adds exactly the gradients to a momentum that atoll can reach.
-        taken: The steps that the group's moments hold, or None if atoll cannot reach them.
-        share: The island's part of a divided batch.
+        share: The island's part of a divided batch, if atoll can reach the group's second moment.
+        taken: The steps that this moment holds.
         since_empty: The step's number, from 1, if the optimizer has just begun in mid-run without
             moments. Otherwise it is 0.
         is_coarse: Whether most of the group's trained weights have 16 bits.
@@ -51,8 +51,8 @@ class Step:
     islands: int = 1
     is_main: bool = True
     can_damp: bool = False
-    taken: int | None = None
-    share: float = 1.0
+    share: float | None = None
+    taken: int = 0
     since_empty: int = 0
     is_coarse: bool = False
     round: int = 0
@@ -103,8 +103,8 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
     steady = plan.get(STEADY_GAIN, gain)
     if kind.is_sparse:  # Islands step in other rows, which an average only shortens.
         gain /= plan.get(WARM_UP, 1.0)
-    is_quiet = plan.get(QUIET, False) and step.taken is not None and _has_momentum(group)
-    if is_quiet or not (step.is_main or kind.normalizes):  # Averaging does not shorten these steps.
+    share = step.share if plan.get(QUIET) and _has_momentum(group) else None
+    if share or not (step.is_main or kind.normalizes):  # Averaging does not shorten these steps.
         gain, steady = gain / steady, 1.0
     factor, fresh = factor * gain, 0.0
     values: dict[str, Any] = {}
@@ -132,7 +132,7 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
                 factor *= 1 - float(beta1) ** step.since_empty
     # A lone island trains like a plain loop, and may resume within a round.
     pulse = _pulse(gain, step) if step.is_coarse and gain < 1 and step.islands > 1 else 1.0
-    quieting = _quieting({**group, **values}, step, fresh) if is_quiet and step.share < 1 else None
+    quieting = _quieting({**group, **values}, step, share, fresh) if share and share < 1 else None
     return Applied(lr_factor=factor, values=values, fresh=fresh, pulse=pulse, quieting=quieting)
 
 
@@ -143,17 +143,17 @@ def _has_momentum(group: Mapping[str, Any]) -> bool:
     return False
 
 
-def _quieting(group: Mapping[str, Any], step: Step, fresh: float) -> Quieting:
+def _quieting(group: Mapping[str, Any], step: Step, share: float, fresh: float) -> Quieting:
     """Feeds the second moment with a mix of two squares, the gradient's and the momentum's.
 
     Both have the square of the mean gradient. Of an island's noise the first has all, and the
     second the part `steady_noise`. The mix has the part `share`, as the whole batch's gradient
     does. A beta2 nearer to 1 gives the gradient its part, and the momentum's is added before.
     """
-    (beta1, beta2), taken = group["betas"], step.taken or 0
+    (beta1, beta2), taken = group["betas"], step.taken
     slow = beta1 / (1 - fresh)
     steady_noise = (1 - slow) / (1 + slow)
-    newest = max(_LEAST_NEWEST, (step.share - steady_noise) / (1 - steady_noise))
+    newest = max(_LEAST_NEWEST, (share - steady_noise) / (1 - steady_noise))
     share, slower = newest + (1 - newest) * steady_noise, 1 - newest * (1 - beta2)
     kept, added = 1.0, 0.0
     # Sums of four steps would round otherwise than those of a bf16 Adam do.

@@ -61,8 +61,8 @@ class InnerStep(Adjustable):
         self._unseen = 0
         self.plan: Settings = {}
         self.islands: Callable[[], int] = lambda: 1
-        self.share: Callable[[], float] = lambda: 1.0
-        """Returns this island's part of a divided batch."""
+        self.share: Callable[[], float | None] = lambda: None
+        """Returns this island's part of the batch, if that is divided."""
         self.round = 0
         self.job: JobRate | None = None
         """Its learning rates are used whenever they overrule the script's."""
@@ -263,7 +263,7 @@ class _Hooks:
         owner, is_remote = self._owner, remote.is_remote(optimizer)
         self.last = [] if begins_step(optimizer) else self.last
         can_quiet = QUIET in owner.plan and self._kind.is_torch_adam and not is_remote
-        can_quiet = can_quiet and not _is_capturing()
+        share = owner.share() if can_quiet and not _is_capturing() else None
         for number, group in enumerate(optimizer.param_groups):
             if number not in self._coarse:  # An elastic island's workers have master weights.
                 self._coarse[number] = not is_remote and _is_coarse(group)
@@ -272,8 +272,8 @@ class _Hooks:
                 islands=owner.islands(),
                 is_main=self.is_main,
                 can_damp=self._kind.is_torch_adam and self._adds_gradients(group, is_remote),
-                taken=self._counts.of(optimizer, group) if can_quiet else None,
-                share=owner.share(),
+                share=share,
+                taken=self._counts.of(optimizer, group) if share else 0,
                 since_empty=since_empty,
                 is_coarse=self._coarse[number],
                 round=owner.round,

@@ -92,12 +92,12 @@ class RoundController:
         return len(self._ledger.shares)
 
     @property
-    def share(self) -> float:
-        """This island's part of a divided batch in the open rounds, or 1. It has few values, since
-        a compiled optimizer is compiled anew for each."""
+    def share(self) -> float | None:
+        """This island's part of a divided batch in the open rounds. It has few values, since a
+        compiled optimizer is compiled anew for each."""
         shares, own_id = (*self._ledger.shares, *self._ledger.ahead), self._shared.session.peer_id
         own = sum(sum(share.sizes) for share in shares if share.peer == own_id)
-        return 4 / round(4 * sum(sum(share.sizes) for share in shares) / own) if own else 1.0
+        return 4 / round(4 * sum(sum(share.sizes) for share in shares) / own) if own else None
 
     @property
     def ledger(self) -> ledgers.Ledger:

@@ -56,7 +56,9 @@ class RareTokens:
 
     def to_send(self, staged: Staged) -> bytes | None:
         """Returns this process's message for an op that closes a round, if one is due."""
-        if not staged.weight or (window := self._window(staged)) is None:
+        ledger = self._shared.ledger
+        is_useful = staged.weight and ledger.division and len(ledger.shares) > 1
+        if not is_useful or (window := self._window(staged)) is None:
             return None
         name, rows, _ = window
         means = rows.mean(1, dtype=torch.float32).bfloat16().cpu()
