@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -102,7 +102,7 @@ class RareTokens:
         """Returns the rows' name, a view of the second moment's rows, and its beta2."""
         if self._layer is None or (turn := self._turn(staged)) is None:
             return None
-        weight, width = self._layer.weight, _shape_of(self._layer)[1]
+        weight, width = self._layer.weight, self._layer.in_features
         stepped = weights_of(self._model).hidden().get(id(weight), weight)
         if (found := _moment_of(self._inner, stepped)) is None:
             return None
@@ -118,20 +118,15 @@ class RareTokens:
 
 def _output_layer(model: torch.nn.Module) -> torch.nn.Linear | None:
     """Returns the last linear layer with a row for each token of the largest embedding."""
-    tables = [_shape_of(part) for part in model.modules() if isinstance(part, torch.nn.Embedding)]
-    tokens = max((shape[0] for shape in tables), default=0)
+    parts = [*model.modules()]
+    tokens = [part.num_embeddings for part in parts if isinstance(part, torch.nn.Embedding)]
     layers = [
         part
-        for part in model.modules()
-        if isinstance(part, torch.nn.Linear) and len(shape := _shape_of(part)) == 2
-        if shape[0] == tokens >= _LEAST_ROWS and shape[1] >= _LEAST_WIDTH
+        for part in parts
+        if isinstance(part, torch.nn.Linear) and part.in_features >= _LEAST_WIDTH
+        if part.out_features == max(tokens, default=0) >= _LEAST_ROWS
     ]
     return layers[-1] if layers else None
-
-
-def _shape_of(layer: Any) -> Sequence[int]:
-    weight = vars(layer)["_parameters"].get("weight")  # A parametrized one would be computed.
-    return (0,) if weight is None else getattr(weight, "ds_shape", weight.shape)
 
 
 def _moment_of(
