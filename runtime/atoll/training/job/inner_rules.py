@@ -124,9 +124,9 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
             if step.can_damp and _has_momentum(group):
                 fresh = plan.get(FRESH, 0.0)
                 beta1 = (1 - fresh) * max(beta1, _DAMPED_BETA) if fresh else beta1
-            # An island's squared gradient is steady^2 times as noisy as the whole batch's.
-            if steady > 1:
-                beta2 = max(beta2, min(1 - (1 - beta2) / steady**2, _MOST_BETA2))
+            # An island's squared gradient is so many times as noisy as the whole batch's.
+            if (noisier := 1 / share if share else steady**2) > 1:
+                beta2 = max(beta2, min(1 - (1 - beta2) / noisier, _MOST_BETA2))
             values["betas"] = beta1, beta2
             if step.since_empty:  # Adam's bias correction would inflate the first gradients.
                 factor *= 1 - float(beta1) ** step.since_empty
