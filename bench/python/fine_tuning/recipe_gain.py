@@ -134,9 +134,7 @@ def main() -> None:
         lines = ["alone", *args.jobs]
         drawn = itertools.product(args.recipes[:1], args.steps[:1], lines, args.seeds)
         draw([runs[key] for key in drawn], args.picture)
-    print(
-        "| recipe | steps | job | loss before, alone, in the job | gains | distances |"
-    )
+    print("| recipe | steps | job | loss before, alone, in the job | gains | distances |")
     print("|---|---|---|---|---|---|")
     for cell in itertools.product(args.recipes, args.steps, args.jobs):
         gains = ", ".join(f"{gain_of(runs, (*cell, seed)):.3f}" for seed in args.seeds)
