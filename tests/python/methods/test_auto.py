@@ -307,6 +307,25 @@ def test_only_a_new_job_that_divides_its_batch_is_quieted(memory, facts, is_quie
     assert "quiet" not in replace(policy, replayed={2: {"inner_gain": 2.0}}).first
 
 
+@pytest.mark.parametrize(
+    ("parameters", "memory", "load", "warms_up"),
+    [
+        (599, {}, 1.0, True),
+        (601, {}, 1.0, False),
+        (601, {}, 0.0, True),
+        (601, {"sent": 9}, 1, True),
+    ],
+)
+def test_a_divided_job_with_fewer_tokens_than_parameters_keeps_its_recipes_schedule(
+    parameters, memory, load, warms_up
+):
+    memory = memory | {"warms_up": True, "exchanges": [[10, 2.125]]}
+    state = ProgressState(done=Work(20, 20, 20), goal=Work(steps=600), memory=memory)
+    reports = [RoundReport(work=Work(1, 1, 1), timing=Timing("a", 1.0, 10.0, 0.5, load=load))]
+    plan, _ = AutoPolicy(parameters=parameters).choose(state, reports, round_=7, islands=4)
+    assert ("warm_up" in plan) == warms_up
+
+
 @pytest.mark.parametrize("common", [0.0, 0.05, 0.2, 0.6])
 def test_the_steady_gain_sees_through_the_agreement_that_a_momentum_adds(common):
     """Four islands' gradients have this part of their square in common."""

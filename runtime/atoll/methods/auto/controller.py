@@ -7,6 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from atoll.control.progress.state import ProgressState, RoundPlan
+from atoll.model.tensors import parameters_of
+from atoll.storage.checkpoint.pieces import whole_numel
 from atoll.training.job.policy_controller import PolicyController
 
 if TYPE_CHECKING:
@@ -37,7 +39,8 @@ class AutoController(PolicyController):
         sizes = [sum(gather(fragment.numel)) for fragment in shared.layout.fragments]
         exact = sum(gather(sum(numbers.count for numbers in exchange.exact)))
         policy = replace(policy, numel=sum(sizes), largest=max(sizes) / sum(sizes), exact=exact)
-        policy = replace(policy, samples=partial(_samples_of_pass, shared))
+        parameters = max(gather(sum(map(whole_numel, parameters_of(model).values()))))
+        policy = replace(policy, parameters=parameters, samples=partial(_samples_of_pass, shared))
         # The state of a job that has begun replaces both when the island joins.
         shared.plan(ProgressState(plans=(RoundPlan(round=0, changed=policy.first),), rules=rules))
         shared.assign(replace(shared.ledger, steps=(policy.first["sync_every"],) * 2))

@@ -51,6 +51,8 @@ class AutoPolicy:
     normalizes: bool = True
     warms_up: bool = True
     """False if all gradients are sparse (see `inner_rules.applied`)."""
+    parameters: int = 0
+    """All of the model's, including the frozen ones."""
     samples: Callable[[], int] = int
     """Returns the samples of a pass over the job's data, or 0 if they are unknown."""
     is_known: bool = True
@@ -103,6 +105,9 @@ class AutoPolicy:
         step = progress_state.done.steps + progress_state.steps_of(round_ - 1, 1)
         total = progress_of(progress_state.done, progress_state.goal).total_steps
         one_pass = progress_of(progress_state.done, Work(samples=self.samples())).total_steps
+        if total and divides and memory["quiets"] and (done := progress_state.done).steps:
+            tokens = min(total, one_pass or total) * done.tokens / done.steps
+            memory.setdefault("fine-tunes", tokens < self.parameters)
         now = recipe.Situation(
             islands=islands,
             step=step,
@@ -116,7 +121,7 @@ class AutoPolicy:
             steady_gain=memory["gain"],
             normalizes=self.normalizes,
             is_known=self.is_known,
-            warms_up=memory["warms_up"],
+            warms_up=memory["warms_up"] and not memory.get("fine-tunes"),
             quiets=memory["quiets"],
             divides=divides,
         )

@@ -109,6 +109,7 @@ class Situation:
         normalizes: Whether the inner optimizer takes steps of a fixed length, as Adam does.
         is_known: Whether atoll knows all inner optimizers.
         warms_up: False for a job that release 0.4 or an earlier one began, which keeps its rules.
+            A fine-tune with a divided batch also follows its recipe better without a warm-up.
         quiets: False for a job that release 0.7 or an earlier one began. See `QUIET`.
         divides: Whether the islands divide the job's batch.
     """
