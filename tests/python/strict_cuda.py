@@ -10,6 +10,8 @@ is tested only on a real accelerator.
 `torch.cuda.stand_in.counts` has the bytes that crossed the bus, how often the host waited, the
 calls of torch on the GPU's tensors, the queries of its memory, and each kernel's launches.
 `stand_in.memory` has an allocator with a cache and a limit.
+After `stand_in.moved = Counter()`, that has the bytes of the GPU's memory that each kernel and
+function of torch has read and written. Only a kernel's first program then runs.
 With `stand_in.is_dry`, kernels are only counted and new tensors hold zeros.
 Without `stand_in.has_compiler` they fail as Triton's first launch does. `stand_in.overwrite` takes
 a tensor's memory away, as the next run of a CUDA graph does with its results.
@@ -18,15 +20,19 @@ a tensor's memory away, as the next run of a CUDA graph does with its results.
 import contextlib
 import ctypes
 import os
+import re
 import runpy
 import sys
 import threading
 import time
 import traceback
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
+import numpy as np
 import torch
 from torch.utils import _device
 
@@ -109,7 +115,7 @@ class StrictCuda(StrictDevice):
 
     counts = counts
     is_dry, has_compiler = False, True
-    memory = Memory()
+    memory, moved = Memory(), None
     is_behind = False
     """Whether queued work stays unfinished until the host waits for it."""
 
@@ -140,10 +146,11 @@ class StrictCuda(StrictDevice):
                 )
             if vars(thread).pop("error", 0):
                 raise RuntimeError("CUDA error: an earlier call has failed")
-        is_move = name == "to" and len(args) == 2 and kwargs.keys() <= {"non_blocking"}
-        if is_move and args[1] is FAKE_DEVICE and is_on_device(args[0]):
+        is_move = name == "to" and len(args) == 2 and kwargs.keys() <= {"non_blocking", "copy"}
+        if is_move and args[1] is FAKE_DEVICE and is_on_device(args[0]) and not kwargs.get("copy"):
             return args[0]
         if name.startswith("_foreach_copy"):
+            self._count_moved("_foreach_copy_", *args[1::-1])
             return func(*args, **kwargs)
         peak = self.peak.get(None, 0)
         result = super().__torch_function__(func, types, args, kwargs)
@@ -153,7 +160,22 @@ class StrictCuda(StrictDevice):
             self.peak[None], result = peak, None
             raise torch.OutOfMemoryError(f"{name} has no room")
         self._count_traffic(name, args, kwargs, result)
+        if self.moved is not None and isinstance(result, torch.Tensor) and "empty" not in name:
+            self._count_call(name, [*tensors_in(args)], kwargs, result)
         return result
+
+    def _count_call(self, name, inputs, kwargs, result):
+        is_view = any(x.untyped_storage() is result.untyped_storage() for x in inputs)
+        if name.startswith("index_"):  # It touches as many elements as it has indices.
+            self._count_moved(name, inputs[1:], inputs[1:2])
+        elif name == "copy_" and not result.is_set_to(inputs[1]):
+            self._count_moved(name, inputs[1:], [result])
+        elif name != "copy_" and (not is_view or "out" in kwargs or re.search("[^_]_$", name)):
+            self._count_moved(name, [] if name.startswith("new_") else inputs, [result])
+
+    def _count_moved(self, name, read, written):
+        if self.moved is not None:
+            self.moved[name] += sum(x.nbytes for x in (*read, *written) if is_on_device(x))
 
     def _count_traffic(self, name, args, kwargs, result):
         if name in ("item", "tolist", "__int__", "__float__", "__bool__"):
@@ -253,6 +275,29 @@ def with_watchdog(collective):
     return call
 
 
+def bytes_touched_by(launch):
+    """Returns the bytes that a kernel reads plus those that it writes. A second read of an address
+    finds it in the cache."""
+    from triton.runtime.interpreter import InterpreterBuilder
+
+    touched = {}
+
+    def noting(name, mask_at):
+        real = getattr(InterpreterBuilder, name)
+
+        def access(builder, pointers, *more):
+            width = pointers.get_element_ty().primitive_bitwidth // 8
+            addresses = pointers.data[np.broadcast_to(more[mask_at].data, pointers.data.shape)]
+            touched.setdefault((name, width), set()).update(addresses.tolist())
+            return real(builder, pointers, *more)
+
+        return mock.patch.object(InterpreterBuilder, name, access)
+
+    with noting("create_masked_load", 0), noting("create_masked_store", 1):
+        launch()
+    return sum(width * len(addresses) for (_, width), addresses in touched.items())
+
+
 def install():
     """Replaces torch's CUDA for the rest of this process."""
     os.environ.update(TRITON_INTERPRET="1", LOCAL_RANK=str(OWN.index))
@@ -299,6 +344,7 @@ def install():
     torch.Tensor.record_stream = lambda *_: None
     torch.distributed.all_reduce = with_watchdog(torch.distributed.all_reduce)
     launch, bootstrap = launches.launch, threading.Thread._bootstrap_inner
+    program_bytes = {}
 
     def interpret(kernel, programs, device, *arguments, **fixed):
         use("a kernel")
@@ -307,7 +353,12 @@ def install():
         with interpreter, torch._C.DisableTorchFunction():
             assert all(map(is_on_device, tensors_in(arguments))), "a kernel reads the host's memory"
             count(kernel.fn.__name__, programs > 0)
-            if not mode.is_dry:
+            if mode.moved is not None and programs:
+                if (kind := (kernel, programs, *fixed.items())) not in program_bytes:
+                    first = partial(launch, kernel, 1, device, *arguments, **fixed)
+                    program_bytes[kind] = bytes_touched_by(first)
+                mode.moved[kernel.fn.__name__] += programs * program_bytes[kind]
+            elif not mode.is_dry:
                 launch(kernel, programs, device, *arguments, **fixed)
 
     def one_kernel(device):

@@ -4,6 +4,10 @@
 
 bandwidth   bytes read and written per second, median of many runs
 of a copy   that bandwidth relative to torch's own copy in the same run
+
+The last line adds up the passes of a round of `Auto` between two islands. It first checks that
+the kernels give the host's bits. tests/python/end_to_end/devices/round_costs.py counts a real
+round's bytes, beside the least that it needs.
 """
 
 from __future__ import annotations
@@ -11,16 +15,34 @@ from __future__ import annotations
 import argparse
 import statistics
 from collections.abc import Callable
+from functools import partial
 
 import torch
 
 from atoll import _core
 from atoll.model.flat import device_digests as digests
-from atoll.model.flat import passes
+from atoll.model.flat import passes, probe
 from atoll.system.accelerator import codecs, vectors
 from atoll.system.accelerator.host_memory import pinned
 
-RUNS = 15
+RUNS, PART = 15, 50_000_000
+ROUND = {
+    "copy": 2,
+    "product": 0.5,
+    "Delta": 1,
+    "norm": 1,
+    "digests": 4,
+    "two_bit: encode with a residual": 1,
+    "sum of a piece": 0.5,
+    "two_bit: encode the sum": 0.5,
+    "two_bit: decode": 1,
+    "rounding of a sum": 0.5,
+    "rounding of a message": 0.5,
+    "outer step with momentum": 1,
+    "work since the stage": 1,
+    "parameters from theta": 1,
+}
+"""How many times each pass covers the model."""
 
 
 def median_s(work: Callable[[], object]) -> float:
@@ -40,16 +62,34 @@ def cases(numbers: int) -> dict[str, tuple[float, Callable[[], object]]]:
     """Maps each pass's name to the bytes that it moves per element, and a function to run it."""
     device = torch.device("cuda")
     a, b, c, d, e = (torch.randn(numbers, device=device) for _ in range(5))
-    model = [tensor.to(torch.bfloat16) for tensor in a.split(50_000_000)]
-    begins = range(0, numbers, 50_000_000)
-    places = [
-        passes.place(tensor, at, tensor.dtype) for tensor, at in zip(model, begins, strict=True)
-    ]
+    halves, floats = (
+        [passes.place(x.to(dtype), at * PART, dtype) for at, x in enumerate(e.split(PART))]
+        for dtype in (torch.bfloat16, torch.float32)
+    )
+    two_bits = torch.empty(
+        _core.encoded_bytes("two_bit", numbers), dtype=torch.uint8, device=device
+    )
+    codecs.encode("two_bit", a, two_bits)
+    terms, wire = ([None, two_bits], 2.4), len(two_bits) / numbers
+    encode_two_bits = partial(codecs.encode, "two_bit", a, two_bits, ternary=True)
+    sum_piece = partial(codecs.sum_piece, "two_bit", a, b, c, 1.2, 1.25)
 
     by_name: dict[str, tuple[float, Callable[[], object]]] = {
         "copy": (8, lambda: b.copy_(a)),
-        "Delta, of bf16 parameters": (10, lambda: vectors.take_delta(a, places, c)),
-        "parameters from theta": (6, lambda: vectors.hand_out(a, places)),
+        "Delta": (12, lambda: vectors.take_delta(a, floats, c)),
+        "Delta, of bf16 parameters": (10, lambda: vectors.take_delta(a, halves, c)),
+        "product": (8, lambda: b.mul_(0.99)),
+        "norm": (4, lambda: torch.linalg.vector_norm(a)),
+        "two_bit: encode with a residual": (8 + wire, partial(encode_two_bits, residual=b)),
+        "two_bit: encode the sum": (4 + wire, encode_two_bits),
+        "sum of a piece": (12 + 3 * wire, partial(sum_piece, terms=terms)),
+        "rounding of a sum": (12 + 4 * wire, partial(sum_piece, terms=terms, rounded=two_bits)),
+        "rounding of a message": (12 + wire, partial(sum_piece, terms=None, rounded=two_bits)),
+        "work since the stage": (
+            16,
+            lambda: vectors.take_delta(c, floats, c, residual=a, reversed_=True),
+        ),
+        "parameters from theta": (8, lambda: vectors.hand_out(a, floats)),
         "outer step with momentum": (
             20,
             lambda: vectors.take_outer_step(a, b, c, d, e, eta=0.7, mu=0.9, inverse_weight=0.5),
@@ -92,17 +132,22 @@ def main() -> None:
     args = parser.parse_args()
     if not torch.cuda.is_available():
         raise SystemExit("this measures an accelerator, and there is none")
+    if problem := probe.why_no_kernels(torch.device("cuda", 0)):
+        raise SystemExit(f"error: {problem}")
     print(f"{torch.cuda.get_device_name()}, {args.numbers / 1e6:,.0f} M numbers, fp32\n")
     print("| pass | time | bandwidth | of a copy |\n|---|---|---|---|")
-    copy_rate = 0.0
+    copy_rate = round_s = round_bytes = 0.0
     for name, (nbytes, work) in cases(args.numbers).items():
         elapsed_s = median_s(work)
         rate = nbytes * args.numbers / elapsed_s
         copy_rate = copy_rate or rate
+        round_s += ROUND.get(name, 0) * elapsed_s
+        round_bytes += ROUND.get(name, 0) * nbytes
         print(
             f"| {name} | {elapsed_s * 1e3:.2f} ms | {rate / 1e9:,.0f} GB/s "
             f"| {rate / copy_rate:.0%} |"
         )
+    print(f"\nA round moves {round_bytes:.0f} bytes a parameter in {round_s * 1e3:.1f} ms")
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Literal
 import torch
 
 from atoll import _core
-from atoll.model.flat import encoded, passes
+from atoll.model.flat import passes
 from atoll.system.accelerator.bus import chunks
 from atoll.system.accelerator.host_memory import pinned
 from atoll.training.rounds.device_mean import AcceleratorMean, Summed
@@ -190,9 +190,7 @@ class MeanResidual(Residual):
     covers_mean = True
 
     def feed(self, delta: Tensor, e: Tensor, weight: float) -> None:
-        if self.keeps_unchanged:
-            encoded.add_where_changed(delta, e)
-        else:
+        if not self.keeps_unchanged:  # Otherwise the mean adds it, in the passes that it has.
             delta += e
 
     def left(

@@ -16,15 +16,22 @@ CODECS = frozenset({"int8", "fp4", "two_bit"})
 
 
 def encode(
-    codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0, ternary: bool = False
+    codec: str,
+    x: torch.Tensor,
+    out: torch.Tensor,
+    *,
+    residual: torch.Tensor | None = None,
+    weight: float = 1.0,
+    ternary: bool = False,
 ) -> None:
-    """Encodes weight * x into `out`. With `ternary`, two_bit uses such blocks where needed."""
+    """Encodes weight * fed(x, residual) into `out`. With `ternary`, two_bit uses such blocks where
+    needed."""
     if x.is_cuda:
         from atoll.system.accelerator import codecs
 
-        codecs.encode(codec, x, out, weight=weight, ternary=ternary)
+        codecs.encode(codec, x, out, residual=residual, weight=weight, ternary=ternary)
         return
-    numbers = x if weight == 1 else x * weight
+    numbers = fed(x, residual) if weight == 1 else fed(x, residual) * weight
     _core.encode(codec, numbers, numbers.numel(), out, ternary=ternary)
 
 
@@ -56,7 +63,9 @@ def add_weighted(
 
 
 def divide(total: torch.Tensor, divisor: float) -> None:
-    """Divides in place, in 64 bits, and rounds once."""
+    """Divides in place, in 64 bits, and rounds once. A divisor of 0 changes nothing."""
+    if divisor in (0, 1):
+        return
     if total.is_cuda:
         from atoll.system.accelerator import vectors
 
@@ -65,40 +74,12 @@ def divide(total: torch.Tensor, divisor: float) -> None:
         total.copy_(total.double().div_(divisor))
 
 
-def add_where_changed(delta: torch.Tensor, e: torch.Tensor) -> None:
-    """Adds `e` to the numbers of `delta` that are not 0."""
-    if delta.is_cuda:
-        _on_accelerator("add_where_changed", delta, e)
-    else:
-        is_changed = delta.bool()
-        _keep(delta.add_(e), is_changed)
+def fed(delta: torch.Tensor, e: torch.Tensor | None) -> torch.Tensor:
+    """Returns `delta` with `e` added to the numbers that are not 0."""
+    return delta if e is None else keep(delta + e, delta.bool())
 
 
-def keep_at_zeros(e: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
-    """Sets `e` to 0 wherever `values` is not."""
-    if e.is_cuda:
-        _on_accelerator("keep_at_zeros", values, e)
-        return e
-    return _keep(e, values.bool().logical_not_())
-
-
-def move_owed(total: torch.Tensor, e: torch.Tensor, weight: float) -> None:
-    """Adds weight * e to the numbers of `total` that are not 0, and sets `e` to 0 there."""
-    if total.is_cuda:
-        _on_accelerator("move_owed", total, e, weight)
-    else:
-        is_sent = total.bool()
-        total += _keep(e.clone(), is_sent).mul_(weight)
-        _keep(e, is_sent.logical_not_())
-
-
-def _on_accelerator(rule: str, x: torch.Tensor, e: torch.Tensor, weight: float = 1.0) -> None:
-    from atoll.system.accelerator import vectors
-
-    vectors.with_residual(rule, x, e, weight)
-
-
-def _keep(values: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
+def keep(values: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
     """Sets `values` to 0 outside the mask. On a CPU, `masked_fill_` takes three times as long."""
     values.view(torch.int32).mul_(mask)
     return values

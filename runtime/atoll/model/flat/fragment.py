@@ -219,9 +219,9 @@ class Fragment:
         """Starts computing out = start - parameters + decay * residual.
 
         `start` is `flat` rounded to each parameter's dtype, as `scatter` or `mix` left it. With
-        `reversed_` the difference is parameters - start. All vectors are fp32 [numel] on one
-        device. The parameters may change after this returns, and it never waits for an
-        accelerator's copy.
+        `reversed_` the difference is parameters - start, to which only an accelerator adds a
+        residual. All vectors are fp32 [numel] on one device. The parameters may change after this
+        returns, and it never waits for an accelerator's copy.
 
         Returns:
             A function that must be called, from any thread, before `out` is read or `flat` changes.

@@ -32,11 +32,12 @@ def why_no_kernels(device: torch.device) -> str:
 
 
 def _exchange(device: torch.device) -> dict[str, object]:
-    """Returns each stage's result, in their order."""
+    """Returns each stage's result, in their order. The kernels get the options of `Auto`'s rounds,
+    which then need not wait for the compiler."""
     import torch
 
     from atoll import _core
-    from atoll.model.flat import encoded, passes
+    from atoll.model.flat import encoded, means, passes
     from atoll.transport.state.manifest import CHUNK_BYTES
 
     def drawn(numel: int = _NUMEL) -> torch.Tensor:
@@ -49,17 +50,28 @@ def _exchange(device: torch.device) -> dict[str, object]:
     theta, momentum, model, delta, mean = (drawn() for _ in range(5))
     parameters = [passes.place(model, 0, torch.float32)]
     passes.begin_delta(theta, parameters, delta)()
-    encoded.add_where_changed(delta, drawn())
+    if delta.is_cuda:  # as a merge does it
+        passes.begin_delta(delta, parameters, delta, residual=theta, reversed_=True)()
+    else:
+        delta = theta - (delta - model)
+    delta[::300], residual = 0, drawn()
     results["the outer gradient"] = bits(delta)
     encoded.add_weighted(mean, drawn(), 0.3, accumulate=False)
-    for codec in sorted(encoded.CODECS):
+    for codec in sorted(encoded.CODECS):  # The last is two_bit.
         sent = mean.new_zeros(_core.encoded_bytes(codec, _NUMEL), dtype=torch.uint8)
         encoded.encode(codec, delta, sent, weight=0.7, ternary=codec == "two_bit")
-        encoded.decode(codec, sent, mean, accumulate=True)
+        encoded.decode(codec, sent, mean, accumulate=codec != "two_bit")
         results[f"the codec {codec}"] = bits(sent, mean)
+    encoded.encode(codec, delta, rounded := sent.clone(), residual=residual, ternary=True)
+    own = means.Own(delta, residual, 0.7, 1.25)
+    terms = means.Terms([sent.cpu(), None, rounded.cpu()], 2.4)
+    means.take_mean(codec, terms, own, mean)
+    for summed in (terms, None):
+        means.take_rounding(codec, summed, own, rounded, residual)
+    results["error feedback"] = bits(rounded, mean, residual)
     encoded.divide(mean, 2.4)
     stepped = drawn(), drawn()
-    passes.take_outer_step(theta, momentum, mean, *stepped, eta=0.7, mu=0.9)
+    passes.take_outer_step(theta, momentum, mean, *stepped, eta=0.7, mu=0.9, holds_at_zero=True)
     passes.hand_out(stepped[0], parameters)
     results["the outer step"] = bits(*stepped, model)
     return results | {"a digest": passes.digests_of(drawn(CHUNK_BYTES // 4))}

@@ -1,12 +1,14 @@
 """Encodes and decodes vectors on an accelerator, bit-identically to the core.
 
-The core handles a partial block at the end of a vector.
+The core encodes a partial block at the end of a vector.
 
 Thread: any. Kernels run on the current stream.
 """
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -23,21 +25,34 @@ CODECS = frozenset(_KINDS)
 _BLOCK_BYTES = {"int8": 260, "fp4": 132, "two_bit": 68}
 _ROWS = 8
 """Blocks per Triton program."""
+_SUMMING_ROWS = 4
+"""A sum holds four vectors, one of them in fp64."""
 _ENCODING = {"int8": (8, 4), "fp4": (8, 4), "two_bit": (4, 1)}
 """Blocks and warps per encoding program. two_bit's sums are fastest within a single warp."""
 
 
 def encode(
-    codec: str, x: torch.Tensor, out: torch.Tensor, *, weight: float = 1.0, ternary: bool = False
+    codec: str,
+    x: torch.Tensor,
+    out: torch.Tensor,
+    *,
+    residual: torch.Tensor | None = None,
+    weight: float = 1.0,
+    ternary: bool = False,
 ) -> None:
-    """Encodes weight * x, fp32 [n], into `out`, uint8 [encoded_bytes(n)]."""
+    """Runs `atoll.model.flat.encoded.encode`. x is fp32 [n], and `out` uint8 [encoded_bytes(n)]."""
     blocks, size = x.numel() // BLOCK, _BLOCK_BYTES[codec]
     rows, warps = _ENCODING[codec]
-    fixed = {"ternary": ternary, "block_bytes": size, "num_warps": warps}
-    _over_blocks(kernels.encode_blocks, codec, blocks, x, out, weight, rows=rows, **fixed)
+    feeds = kernels.NO_RESIDUAL if residual is None else kernels.WHERE_CHANGED
+    fixed = {"feeds": feeds, "ternary": ternary, "block_bytes": size, "num_warps": warps}
+    arguments = x, x if residual is None else residual, out, float(weight), blocks
+    _over_blocks(kernels.encode_blocks, codec, blocks, *arguments, rows=rows, **fixed)
     if x.numel() % BLOCK:
-        tail = (x[blocks * BLOCK :].cpu() * weight).contiguous()
-        tail_bytes = out[blocks * size :].cpu()
+        tail = x[blocks * BLOCK :]
+        if residual is not None:
+            tail = torch.where(tail == 0, 0.0, tail + residual[blocks * BLOCK :])
+        tail = (tail.cpu() * weight).contiguous()
+        tail_bytes = torch.empty(out.numel() - blocks * size, dtype=torch.uint8, device="cpu")
         _core.encode(codec, tail, tail.numel(), tail_bytes, ternary=ternary)
         out[blocks * size :].copy_(tail_bytes)
 
@@ -46,15 +61,45 @@ def decode(
     codec: str, encoded: torch.Tensor, out: torch.Tensor, *, accumulate: bool = False
 ) -> None:
     """Decodes into `out`, or adds the decoded values to it if `accumulate` is set."""
-    blocks, size = out.numel() // BLOCK, _BLOCK_BYTES[codec]
+    blocks = programs_for(out.numel(), BLOCK)
+    fixed = {"accumulate": accumulate, "block_bytes": _BLOCK_BYTES[codec]}
+    _over_blocks(kernels.decode_blocks, codec, blocks, encoded, out, out.numel(), **fixed)
+
+
+def sum_piece(
+    codec: str,
+    delta: torch.Tensor,
+    residual: torch.Tensor,
+    out: torch.Tensor,
+    weight: float,
+    lead: float,
+    *,
+    terms: tuple[Sequence[torch.Tensor | None], float] | None,
+    rounded: torch.Tensor | None = None,
+) -> None:
+    """Runs `take_mean` of `atoll.model.flat.means`, or with `rounded` its `take_rounding`."""
+    contributions, total_weight = terms or ((None,), 1.0)
+    before = next(at for at, bytes_ in enumerate(contributions) if bytes_ is None)
+    sent = [bytes_ for bytes_ in contributions if bytes_ is not None]
+    size = _core.encoded_bytes(codec, out.numel())
+    stride = 16 * programs_for(size, 16)
+    others = out.new_empty(max(16, len(sent) * stride), dtype=torch.uint8)
+    for number, bytes_ in enumerate(sent):
+        others[number * stride : number * stride + size].copy_(bytes_, non_blocking=True)
+    unled = 0 if terms is None else 1 - lead
     _over_blocks(
-        kernels.decode_blocks, codec, blocks, encoded, out, accumulate=accumulate, block_bytes=size
+        kernels.sum_piece,
+        codec,
+        programs_for(out.numel(), BLOCK),
+        *(delta, residual, out, others, others if rounded is None else rounded),
+        *map(float, (weight, weight * lead, -total_weight / weight, unled)),
+        *struct.unpack("q", struct.pack("d", total_weight)),  # Triton's floats have 32 bits.
+        *(before, len(sent), stride, out.numel()),
+        has_terms=terms is not None,
+        has_rounded=rounded is not None,
+        block_bytes=_BLOCK_BYTES[codec],
+        rows=_SUMMING_ROWS,
     )
-    if out.numel() % BLOCK:
-        tail_bytes, tail = encoded[blocks * size :].cpu(), out[blocks * BLOCK :].cpu()
-        run = _core.decode_add if accumulate else _core.decode
-        run(codec, tail_bytes, tail.numel(), tail)
-        out[blocks * BLOCK :].copy_(tail)
 
 
 def feed_back(
@@ -70,8 +115,8 @@ def feed_back(
     """Runs `atoll.model.flat.passes.feed_back` on the accelerator."""
     blocks = delta.numel() // BLOCK
     tail, rest = (vector[blocks * BLOCK :].cpu() for vector in (delta, residual))
-    vectors = delta, residual, message, left
-    _over_blocks(kernels.feed_back_blocks, codec, blocks, *vectors, weight, ternary=ternary)
+    arguments = delta, residual, message, left, weight, blocks
+    _over_blocks(kernels.feed_back_blocks, codec, blocks, *arguments, ternary=ternary)
     if numel := tail.numel():
         _core.feed_back(tail, rest, tail, rest, numel, codec=codec, weight=weight, ternary=ternary)
         message[blocks * BLOCK :].copy_(tail)
@@ -81,6 +126,6 @@ def feed_back(
 def _over_blocks(
     kernel: Any, codec: str, blocks: int, *arguments: Any, rows: int = _ROWS, **fixed: Any
 ) -> None:
-    """Launches a program for every `rows` of the blocks, whose number is the last argument."""
+    """Launches a program for every `rows` of so many blocks."""
     programs, device = programs_for(blocks, rows), arguments[0].device
-    launch(kernel, programs, device, *arguments, blocks, codec=_KINDS[codec], rows=rows, **fixed)
+    launch(kernel, programs, device, *arguments, codec=_KINDS[codec], rows=rows, **fixed)

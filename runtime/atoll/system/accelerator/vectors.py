@@ -118,13 +118,6 @@ def add_weighted(
     _over_tiles(kernels.add_weighted, total, own, weight, total.numel(), accumulate=accumulate)
 
 
-def with_residual(rule: str, x: torch.Tensor, e: torch.Tensor, weight: float) -> None:
-    """Runs the function of `atoll.model.flat.encoded` that is named `rule`."""
-    _over_tiles(
-        kernels.with_residual, x, e, float(weight), x.numel(), rule=kernels.RULES.index(rule)
-    )
-
-
 def divide(total: torch.Tensor, divisor: float) -> None:
     """Divides in place, in 64 bits, and rounds once."""
     exact = total.new_full((1,), divisor, dtype=torch.float64)

@@ -7,7 +7,7 @@ for the codec, or there is no codec, the vector is copied to the host and reduce
 
 Contribution and result pass chunk by chunk (`put`, `reduce`, `read`), so neither need exist whole.
 The host may take the accelerator's place. What `Auto` sends beyond its Delta (`lead`), and what it
-keeps for later (`rounding`), is decided in this file alone.
+keeps for later (`rounding`), is decided here, and computed in `model.flat.means`.
 
 A fragment's exact numbers take the place of some blocks in front of its encoding. The op only moves
 bytes, and the host sums those.
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from atoll import _core
-from atoll.model.flat import encoded, lossless
+from atoll.model.flat import encoded, lossless, means
 from atoll.model.flat.exact import BLOCK
 from atoll.system.accelerator.bus import Bus, chunks
 from atoll.system.accelerator.host_memory import pinned
@@ -73,8 +73,8 @@ class AcceleratorMean:
         self.fragment = 0
         """The fragment of the op at hand."""
         self.residual: Read | None = None
-        """Copies error feedback's residual, if that waits wherever this member's vector is 0. Where
-        this member sums, it waits only until any member sends the number."""
+        """Reads error feedback's residual, if that is added to this member's vector here. It waits
+        wherever the vector is 0, but where this member sums, only until any member sends it."""
         self.lead = 1.0
         """A factor on this member's vector wherever that is encoded. `rounding` counts it."""
         self.rounds_alone = False
@@ -159,9 +159,13 @@ class AcceleratorMean:
         """Starts to send a chunk of this member's vector to the host."""
         sent, part = self._on_host[0], self._wire(chunk)
         if self.is_encoded:
-            factor = weight * self.lead
             encoded.encode(
-                self.codec, values, self._scratch[part], weight=factor, ternary=self._ternary
+                self.codec,
+                values,
+                self._scratch[part],
+                residual=self._residual(chunk),
+                weight=weight * self.lead,
+                ternary=self._ternary,
             )
             self._bus.copy(self._scratch[part], sent[part])
         else:
@@ -235,8 +239,9 @@ class AcceleratorMean:
                 self._uploads.pop(chunk.start)()
             encoded.decode(self.codec, self._scratch[self._wire(chunk)], out)
         elif self._weight > 0:
-            encoded.add_weighted(out, own(chunk), self._weight, accumulate=False)
-            _divide(out, self._weight)
+            message = encoded.fed(own(chunk), self._residual(chunk))
+            encoded.add_weighted(out, message, self._weight, accumulate=False)
+            encoded.divide(out, self._weight)
         else:
             out.zero_()
         if (exact := self._exact_now) is not None:
@@ -249,44 +254,34 @@ class AcceleratorMean:
         return lossless.with_exact(self.received, exact.indices, self._exact_part(1)[: exact.count])
 
     def rounding(self, chunk: slice, own: torch.Tensor, residual: torch.Tensor) -> torch.Tensor:
-        """Replaces a chunk of this member's vector with what the result lacks through its rounding.
+        """Returns what the result lacks through the rounding of a chunk of this member's vector,
+        plus what waits of the chunk's `residual`, which it may overwrite with that.
 
         A member rounds its own numbers where others sum them, and the mean where it sums. The
         weighted mean of all members' answers plus the result is thus the exact mean. Call it after
-        `read`, for an op in which this member had a weight. What waits of the chunk's
-        `residual` is added, which uses that up.
+        `read`, for an op in which this member had a weight.
         """
-        waiting = None if self.residual is None else encoded.keep_at_zeros(residual, own)
+        waits, at = self.residual is not None, chunk.start
         if self.is_own or not self.is_encoded:
-            return own.zero_() if waiting is None else own.copy_(waiting)
-        at, weight = chunk.start, self._weight
+            return means.waiting_of(self._own(own, residual if waits else None))
 
-        def values(span: slice, of: torch.Tensor = own) -> torch.Tensor:
-            return of[span.start - chunk.start : span.stop - chunk.start]
-
-        def subtract_sent(span: slice) -> None:
-            if span.start < span.stop:
-                sent = self._on_host[0][self._wire(span)].to(own.device, non_blocking=True)
-                encoded.decode(
-                    self.codec, sent, part := values(span).mul_(-weight), accumulate=True
-                )
-                part.mul_(-1 / weight)
+        def take(span: slice, piece: Piece | None) -> None:
+            if span.start >= span.stop:
+                return
+            part = slice(span.start - chunk.start, span.stop - chunk.start)
+            source, left = self._on_host[0] if piece is None else self._scratch, residual[part]
+            rounded = source[self._wire(span)].to(own.device, non_blocking=True)
+            sent = self._own(own[part], left if waits else None)
+            means.take_rounding(self.codec, piece and self._terms(piece, span), sent, rounded, left)
 
         for piece in sorted(self._pieces, key=lambda one: one.begin):
             span = slice(max(piece.begin, chunk.start), min(piece.end, chunk.stop))
             if span.start < span.stop:
-                subtract_sent(slice(at, span.start))
-                owed = None if waiting is None else values(span, waiting)
-                excess, at = self._unrounded_mean(piece, span, values(span), owed).neg_(), span.stop
-                encoded.decode(self.codec, self._scratch[self._wire(span)], excess, accumulate=True)
-                excess.mul_(-piece.total_weight / weight)
-                if self.lead != 1:
-                    excess += values(span).mul_(1 - self.lead)
-                values(span).copy_(excess)
-        subtract_sent(slice(at, chunk.stop))
-        if waiting is not None:
-            own += waiting
-        return own.nan_to_num_(0, 0, 0)  # A mean that has overflowed is discarded.
+                take(slice(at, span.start), None)
+                take(span, piece)
+                at = span.stop
+        take(slice(at, chunk.stop), None)
+        return residual
 
     def _in_core(self, own: torch.Tensor, total: torch.Tensor, **op: Any) -> _core.Outcome:
         codec = None if self.codec == "fp32" else self.codec
@@ -309,13 +304,11 @@ class AcceleratorMean:
             on_host = not self._scratch.is_cuda
             for chunk in chunks(piece.end, piece.begin, on_host=on_host, at_once=self._at_once):
                 bytes_ = self._scratch[self._wire(chunk)]
-                waiting = None if self.residual is None else self.residual(chunk)
-                values = own(chunk) if self._weight > 0 else None
-                if waiting is not None and values is not None:
-                    encoded.keep_at_zeros(waiting, values)
-                mean = self._unrounded_mean(piece, chunk, values, waiting)
+                sent = self._own(own(chunk), self._residual(chunk)) if self._weight > 0 else None
+                mean = bytes_.new_empty(chunk.stop - chunk.start, dtype=torch.float32)
+                means.take_mean(self.codec, self._terms(piece, chunk), sent, mean)
                 encoded.encode(self.codec, mean, bytes_, ternary=self._ternary)
-                del mean, values, waiting
+                del mean, sent
                 room[self._within(piece, chunk)].copy_(bytes_, non_blocking=True)
             self._bus.drain()
 
@@ -328,7 +321,7 @@ class AcceleratorMean:
             own, sums = self._exact_part(0)[floats], self._exact_part(1)[floats].zero_()
             for data in piece.contributions:
                 sums += own if data is None else data[:size].clone().view(torch.float32)
-            _divide(sums, piece.total_weight)
+            encoded.divide(sums, piece.total_weight)
         return replace(
             piece,
             begin=max(0, piece.begin - first),
@@ -350,24 +343,16 @@ class AcceleratorMean:
         begin = self._front - self._bytes_of(self._exact_now)
         return self._fronts[buffer][begin : self._front].view(torch.float32)
 
-    def _unrounded_mean(
-        self, piece: Piece, chunk: slice, own: torch.Tensor | None, waiting: torch.Tensor | None
-    ) -> torch.Tensor:
-        """Moves from `waiting` into the mean what belongs to numbers that a member has sent."""
-        sums = self._scratch.new_empty(chunk.stop - chunk.start, dtype=torch.float32)
-        for number, contribution in enumerate(piece.contributions):
-            if contribution is None:
-                assert own is not None  # it has a weight
-                encoded.add_weighted(sums, own, self._weight * self.lead, accumulate=number > 0)
-            else:
-                bytes_ = contribution[self._within(piece, chunk)].to(sums.device, non_blocking=True)
-                encoded.decode(self.codec, bytes_, sums, accumulate=number > 0)
-        if not piece.contributions:
-            sums.zero_()
-        if waiting is not None:
-            encoded.move_owed(sums, waiting, self._weight)
-        _divide(sums, piece.total_weight)
-        return sums
+    def _residual(self, span: slice) -> torch.Tensor | None:
+        return None if self.residual is None else self.residual(span)
+
+    def _own(self, values: torch.Tensor, residual: torch.Tensor | None) -> means.Own:
+        return means.Own(values, residual, self._weight, self.lead)
+
+    def _terms(self, piece: Piece, span: slice) -> means.Terms:
+        part = self._within(piece, span)
+        contributions = [None if data is None else data[part] for data in piece.contributions]
+        return means.Terms(contributions, piece.total_weight)
 
     def _within(self, piece: Piece, span: slice) -> slice:
         return self._wire(slice(span.start - piece.begin, span.stop - piece.begin))
@@ -378,8 +363,3 @@ class AcceleratorMean:
 
     def _bytes(self, numel: int) -> int:
         return _core.encoded_bytes(self.codec, numel)
-
-
-def _divide(sums: torch.Tensor, weight: float) -> None:
-    if weight not in (0, 1):
-        encoded.divide(sums, weight)

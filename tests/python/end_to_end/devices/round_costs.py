@@ -3,12 +3,17 @@
 The model has 32 chunks, as one of 1.07 B parameters does, but each is 128 times smaller. The other
 island is on the host. Bytes are per parameter, and passes in units of the whole model. A case
 such as "zero2 x8 x32" is one of `island_costs`, with so many processes and fragments.
+
+`strict_cuda.py round_costs.py moved` counts the bytes that a round of `Auto` reads and writes in
+the GPU's memory, by pass, beside the least that it needs.
 """
 
 import gc
 import json
 import sys
+from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -28,6 +33,11 @@ import island_costs
 from churn import Job
 
 SCALE, CHUNKS, LAYERS, ROUNDS = 128, 32, 16, 3
+LEAST_MOVED = {"stage": 8, "measure": 12, "sum": 6, "step": 28, "merge": 16}
+"""Between two waits, each vector is read once and written once, and digests cost nothing. The stage
+copies the model. A message takes that copy, theta and the residual, and so does the half that one
+of two islands sums. The step adds the momentum, and writes all but the copy. The merge reads theta,
+the copy and the model, and writes the model."""
 
 
 def choice(method, codec, **options):
@@ -58,6 +68,8 @@ CASES = {
 class Pair(Job):
     """Islands that only call `step`. Dry kernels give wrong bits, so nothing compares them."""
 
+    on_round = staticmethod(lambda round_: None)
+
     def _train(self, island):
         torch.cuda.set_device(1)
         device = "cuda" if island.name == "b" else "cpu"
@@ -71,10 +83,12 @@ class Pair(Job):
             island_costs.end_checks(outer)
             while outer.round < ROUNDS:
                 outer.step()
+                island.sums.append(0.0)  # `wait` sees the progress.
                 if outer.just_synced and device == "cuda":
                     # The other island's join causes one write-back, at the next sample otherwise.
                     outer.rounds.server.serve_if_asked()
                     island.rounds[outer.round] = island_costs.counts_after_round(outer)
+                    self.on_round(outer.round)
             outer.finish()
 
 
@@ -112,6 +126,22 @@ def costs(kind, options, plan, state):
     }
 
 
+def moved():
+    """Counts the last round of a job with one fragment, whose bytes are those of many."""
+    by_pass, numel = Counter(), CHUNKS * bus.CHUNK
+
+    def count_last(round_):
+        torch.cuda.stand_in.moved = by_pass if round_ == ROUNDS - 1 else None
+
+    torch.cuda.mem_get_info = lambda _: (1 << 40, 1 << 40)
+    Pair.on_round = staticmethod(count_last)
+    with Pair(partial(atoll.Auto, sync_every=8, **LATE), rounds=None, founders=2) as pair:
+        pair.wait()
+    passes = {name: round(nbytes / numel, 2) for name, nbytes in by_pass.most_common()}
+    passes = {name: nbytes for name, nbytes in passes.items() if nbytes}
+    return {"bytes": by_pass.total() / numel, "least": sum(LEAST_MOVED.values()), "passes": passes}
+
+
 if __name__ == "__main__":
     assert planned.CHUNK == bus.CHUNK
     planned.CHUNK = bus.CHUNK = bus.CHUNK // SCALE
@@ -121,6 +151,9 @@ if __name__ == "__main__":
     norms._SAMPLE_RUNS //= SCALE
     torch.cuda.set_device(1)
     torch.cuda.stand_in.is_dry = True
+    if sys.argv[1:] == ["moved"]:
+        print(json.dumps(moved()))
+        sys.exit()
     found = {
         name: costs(*CASES[name]) if name in CASES else island_costs.costs(*name.split(" x"))
         for name in sys.argv[1:] or CASES

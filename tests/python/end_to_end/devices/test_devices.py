@@ -35,9 +35,10 @@ if STAND_IN:
     QUICK += ["variables_of_cuda_graphs", "replicas", "room_after_the_end"]
 
 
-@pytest.mark.parametrize(
-    "name", [*QUICK, *map(full, ("wrong_bits", "threads_of_a_job", "large_activations", "pairs"))]
-)
+LONG = ["wrong_bits", "threads_of_a_job", "large_activations", "pairs", "autos_rounds"]
+
+
+@pytest.mark.parametrize("name", [*QUICK, *map(full, LONG)])
 def test_scenario(name):
     done = run(HERE / "device_scenarios.py", name)
     assert done.returncode == 0, done.stderr

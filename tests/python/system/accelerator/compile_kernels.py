@@ -48,8 +48,6 @@ def call_all():
         )
         vectors.add_weighted(x, x, 0.5)
         vectors.divide(x, 3.0)
-        for rule in vectors.kernels.RULES:
-            vectors.with_residual(rule, x, x, 3)
         adamw.apply_fused(adamw.AdamW(), x, x, x, x, step=1)
         flat.squares_fused(x)
     for dtype in ("float32", "bfloat16", "float16"):
@@ -61,7 +59,10 @@ def call_all():
         codecs.encode(codec, x, wire)
         codecs.decode(codec, wire, x, accumulate=True)
         codecs.feed_back(codec, x, x, x, x, weight=0.5, ternary=codec == "two_bit")
-    codecs.encode("two_bit", x, wire, ternary=True)
+    codecs.encode("two_bit", x, wire, residual=x, ternary=True)
+    terms = [wire, None], 2.0
+    for summed, rounded in ((terms, None), (terms, wire), (None, wire)):
+        codecs.sum_piece("two_bit", x, x, x, 1, 1.25, terms=summed, rounded=rounded)
     for chunks in (1, 3):
         digests.digests_of(torch.zeros(chunks << 18))
     layout = SparseLayout([(64, 64)])

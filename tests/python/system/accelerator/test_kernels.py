@@ -5,7 +5,7 @@ import torch
 
 from atoll import _core
 from atoll.methods import sparse
-from atoll.model.flat import encoded, passes
+from atoll.model.flat import encoded, means, passes
 
 pytest.importorskip("triton")
 from atoll.methods.sparse_device import SparsePasses
@@ -200,15 +200,39 @@ def test_top_k(k, has_ties):
     assert torch.equal(e, want)
 
 
-@pytest.mark.parametrize("rule", vectors.kernels.RULES)
-def test_the_rules_for_a_residual(rule):
-    x, e = numbers(5000, 1), numbers(5000, 2)
-    x[::3], x[1::9], x[2::9], e[::7], e[3::12] = 0.0, -0.0, 1e-42, -0.0, float("inf")
-    there = [one.clone() for one in to_device(x, e)]
-    vectors.with_residual(rule, *there, 0.37)
-    arguments = {"keep_at_zeros": (e, x), "move_owed": (x, e, 0.37)}
-    getattr(encoded, rule)(*arguments.get(rule, (x, e)))
-    assert all(map(same_bits, there, (x, e)))
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("count", [256 * 9, 256 * 5 + 77, 9])
+@pytest.mark.parametrize(
+    ("places", "weight", "lead"),
+    [("o-", 1, 1.0), ("-o-", 0.37, 1.25), ("---o", 48, 1.25), ("o", 3, 1)],
+)
+def test_a_sum_with_a_residual_and_its_roundings(count, places, weight, lead):
+    """`places` has this member and the others, in the order of the sum."""
+
+    def encoding(x, **options):
+        wire = torch.zeros(_core.encoded_bytes("two_bit", count), dtype=torch.uint8)
+        encoded.encode("two_bit", x, wire, ternary=True, **options)
+        return wire
+
+    x, e = numbers(count, 1), numbers(count, 2)
+    x[::3], x[1::9], x[2::9], e[::7], e[3:256:12] = 0.0, -0.0, 1e-42, -0.0, torch.inf
+    e[4::11] = -x[4::11]
+    others = [numbers(count, 3 + at) * (torch.arange(count) % 4 > 0) for at in range(len(places))]
+    wires = [None if place == "o" else encoding(others.pop()) for place in places]
+    own, terms = means.Own(x, e, weight, lead), means.Terms(wires, weight + 0.7 * len(wires))
+    sent, mean = encoding(x, residual=e, weight=weight * lead), torch.empty(count)
+    means.take_mean("two_bit", terms, own, mean)
+
+    delta, residual, wire, got = to_device(x, e, torch.zeros_like(sent), torch.full_like(x, 7))
+    codecs.encode("two_bit", delta, wire, residual=residual, weight=weight * lead, ternary=True)
+    assert torch.equal(wire.cpu(), sent)
+    codecs.sum_piece("two_bit", delta, residual, got, weight, lead, terms=terms)
+    assert same_bits(got, mean)
+    for summed, rounded in ((terms, encoding(mean)), (None, sent)):
+        means.take_rounding("two_bit", summed, own, rounded, want := torch.empty(count))
+        left, wire = to_device(e, rounded)
+        codecs.sum_piece("two_bit", delta, left, left, weight, lead, terms=summed, rounded=wire)
+        assert same_bits(left, want)
 
 
 def test_sums_and_quotients():

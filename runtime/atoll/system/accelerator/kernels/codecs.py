@@ -1,6 +1,9 @@
 """Round-to-nearest codecs, bit-identical to csrc/atoll/codec/scalar_grid.h and scalar_float.h.
 
 Each row of a tile is one block of 256 elements. A NaN stays a NaN, but its bits may differ.
+
+Triton compiles a kernel anew for arguments that are 1, or aligned to 16. `do_not_specialize` names
+those for which that gains nothing, so the probe's compilations serve every round.
 """
 
 from __future__ import annotations
@@ -12,6 +15,9 @@ BLOCK = 256
 
 INT8, FP4, TWO_BIT = 0, 1, 2
 _INT8, _FP4, _TWO_BIT = tl.constexpr(INT8), tl.constexpr(FP4), tl.constexpr(TWO_BIT)
+
+NO_RESIDUAL, WHERE_CHANGED = 0, 2
+_EVERYWHERE, _WHERE_CHANGED = tl.constexpr(1), tl.constexpr(WHERE_CHANGED)
 
 _MAGNITUDE = tl.constexpr(0x7FFFFFFF)
 _INFINITE = tl.constexpr(0x7F800000)
@@ -35,6 +41,25 @@ def _bits(x: tl.tensor) -> tl.tensor:
 @triton.jit
 def _float(bits: tl.tensor) -> tl.tensor:
     return bits.to(tl.float32, bitcast=True)
+
+
+@triton.jit
+def _is_zero(x: tl.tensor) -> tl.tensor:
+    return (_bits(x) & _MAGNITUDE) == 0
+
+
+@triton.jit
+def _fed(
+    x: tl.tensor, residual: tl.tensor, at: tl.tensor, mask: tl.tensor, feeds: tl.constexpr
+) -> tl.tensor:
+    """Loads x, and adds the residual where `feeds` says."""
+    numbers = tl.load(x + at, mask=mask, other=0.0)
+    if feeds == _EVERYWHERE:
+        numbers = tl.load(residual + at, mask=mask, other=0.0) + numbers
+    elif feeds == _WHERE_CHANGED:
+        added = numbers + tl.load(residual + at, mask=mask, other=0.0)
+        numbers = tl.where(_is_zero(numbers), 0.0, added)
+    return numbers
 
 
 @triton.jit
@@ -64,11 +89,11 @@ def sum_magnitudes(
     weight: tl.tensor,
     blocks: tl.tensor,
     codec: tl.constexpr,
-    has_residual: tl.constexpr,
+    feeds: tl.constexpr,
     rows: tl.constexpr,
 ) -> tl.tensor:
-    """Sums the scaled-down magnitudes in each block of weight * x, or of weight * (residual + x).
-    Returns [rows]. Only two_bit needs the sums.
+    """Sums the scaled-down magnitudes in each block of weight * `_fed`. Returns [rows]. Only
+    two_bit needs the sums.
 
     Lane j of 16 adds elements j, j + 16, ... in order, as the core does. This reads them a second
     time, but they are still cached and no data moves between threads.
@@ -79,9 +104,7 @@ def sum_magnitudes(
     if codec == _TWO_BIT:
         at = row[:, None] * 256 + tl.arange(0, 16)[None, :]
         for i in tl.static_range(16):
-            numbers = tl.load(x + at + i * 16, mask=in_range, other=0.0)
-            if has_residual:
-                numbers = tl.load(residual + at + i * 16, mask=in_range, other=0.0) + numbers
+            numbers = _fed(x, residual, at + i * 16, in_range, feeds)
             magnitudes = _bits(numbers * weight) & _MAGNITUDE
             lanes += _float(tl.where(magnitudes < _INFINITE, magnitudes, 0)) * _SHRINK
     return _sum_lanes(lanes, rows)
@@ -175,23 +198,25 @@ def dequantize(headers: tl.tensor, codes: tl.tensor, codec: tl.constexpr) -> tl.
     return values
 
 
-@triton.jit
+@triton.jit(do_not_specialize=["out", "blocks"])
 def encode_blocks(
     x: tl.tensor,
+    residual: tl.tensor,
     out: tl.tensor,
     weight: tl.tensor,
     blocks: tl.tensor,
     codec: tl.constexpr,
+    feeds: tl.constexpr,
     ternary: tl.constexpr,
     rows: tl.constexpr,
     block_bytes: tl.constexpr,
 ) -> None:
-    """Encodes the whole blocks of weight * x into `out`."""
+    """Encodes the whole blocks of weight * `_fed` into `out`."""
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     in_range = row < blocks
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
-    sums = sum_magnitudes(x, x, weight, blocks, codec, False, rows)
-    numbers = tl.load(x + at, mask=in_range[:, None], other=0.0) * weight
+    sums = sum_magnitudes(x, residual, weight, blocks, codec, feeds, rows)
+    numbers = _fed(x, residual, at, in_range[:, None], feeds) * weight
     headers, codes = quantize(numbers, sums, codec, ternary)
     begin = row * block_bytes
     tl.store((out + begin).to(tl.pointer_type(tl.float32)), headers, mask=in_range)
@@ -211,20 +236,17 @@ def encode_blocks(
 
 
 @triton.jit
-def decode_blocks(
+def _decoded(
     encoded: tl.tensor,
-    out: tl.tensor,
-    blocks: tl.tensor,
-    accumulate: tl.constexpr,
+    row: tl.tensor,
+    numel: tl.tensor,
     codec: tl.constexpr,
-    rows: tl.constexpr,
     block_bytes: tl.constexpr,
-) -> None:
-    """Decodes whole blocks into `out`, or adds them to it if `accumulate` is set."""
-    row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
-    in_range = row < blocks
+) -> tl.tensor:
+    """Returns the values of these blocks, [rows, 256]. The last block may be a partial one."""
     begin = row * block_bytes
-    headers = tl.load((encoded + begin).to(tl.pointer_type(tl.float32)), mask=in_range, other=0.0)
+    header = (encoded + begin).to(tl.pointer_type(tl.float32))
+    headers = tl.load(header, mask=row * 256 < numel, other=0.0)
     element = tl.arange(0, 256)
     if codec == _INT8:
         byte = element
@@ -232,17 +254,89 @@ def decode_blocks(
         width: tl.constexpr = 4 if codec == _FP4 else 2
         group: tl.constexpr = 128 // width
         byte = element // group * 16 + element % 16
-    codes = tl.load(encoded + (begin[:, None] + 4 + byte[None, :]), mask=in_range[:, None], other=0)
+    mask = row[:, None] * 256 + element[None, :] < numel
+    codes = tl.load(encoded + (begin[:, None] + 4 + byte[None, :]), mask=mask, other=0)
     codes = codes.to(tl.int32)
     if codec == _INT8:
         codes = (codes << 24) >> 24
     else:
         codes = (codes >> (element % group // 16 * width)[None, :]) & ((1 << width) - 1)
-    values = dequantize(headers[:, None], codes, codec)
-    at = row[:, None] * 256 + element[None, :]
+    return dequantize(headers[:, None], codes, codec)
+
+
+@triton.jit
+def decode_blocks(
+    encoded: tl.tensor,
+    out: tl.tensor,
+    numel: tl.tensor,
+    accumulate: tl.constexpr,
+    codec: tl.constexpr,
+    rows: tl.constexpr,
+    block_bytes: tl.constexpr,
+) -> None:
+    """Decodes into `out`, or adds the values to it if `accumulate` is set."""
+    row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
+    at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
+    values = _decoded(encoded, row, numel, codec, block_bytes)
     if accumulate:
-        values = tl.load(out + at, mask=in_range[:, None], other=0.0) + values
-    tl.store(out + at, values, mask=in_range[:, None])
+        values = tl.load(out + at, mask=at < numel, other=0.0) + values
+    tl.store(out + at, values, mask=at < numel)
+
+
+@triton.jit(do_not_specialize=["rounded", "divisor_bits", "before", "count"])
+def sum_piece(
+    delta: tl.tensor,
+    residual: tl.tensor,
+    out: tl.tensor,
+    others: tl.tensor,
+    rounded: tl.tensor,
+    weight: tl.tensor,
+    factor: tl.tensor,
+    scale: tl.tensor,
+    unled: tl.tensor,
+    divisor_bits: tl.tensor,
+    before: tl.tensor,
+    count: tl.tensor,
+    stride: tl.tensor,
+    numel: tl.tensor,
+    has_terms: tl.constexpr,
+    has_rounded: tl.constexpr,
+    codec: tl.constexpr,
+    rows: tl.constexpr,
+    block_bytes: tl.constexpr,
+) -> None:
+    """Computes `take_mean` of `atoll.model.flat.means`, or with `rounded` its `take_rounding`.
+
+    `others` has `count` encodings, `stride` bytes apart. The message enters the sum times `factor`,
+    after the first `before` of them. `unled` is 1 - lead.
+    """
+    row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
+    at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
+    own = tl.load(delta + at, mask=at < numel, other=0.0)
+    waiting = tl.load(residual + at, mask=at < numel, other=0.0)
+    message = tl.where(_is_zero(own), 0.0, own + waiting)
+    waiting = tl.where(_is_zero(message), waiting, 0.0)
+    if has_terms:
+        x, number = tl.zeros((rows, 256), tl.float32), before * 0
+        while number <= count:
+            if number == before:
+                x += message * factor
+            if number < count:
+                x += _decoded(others + number.to(tl.int64) * stride, row, numel, codec, block_bytes)
+            number += 1
+        is_unsent = _is_zero(x)
+        x = tl.where(is_unsent, 0.0, x + waiting * weight)
+        waiting = tl.where(is_unsent, waiting, 0.0)
+        x = (x.to(tl.float64) / divisor_bits.to(tl.float64, bitcast=True)).to(tl.float32)
+    else:
+        x = message * weight
+    if has_rounded:
+        x = (_decoded(rounded, row, numel, codec, block_bytes) - x) * scale
+        if unled != 0:
+            x += message * unled
+        x += waiting
+        x = tl.where((_bits(x) & _MAGNITUDE) < _INFINITE, x, 0.0)
+    tl.store(out + at, x, mask=at < numel)
 
 
 @triton.jit
@@ -261,10 +355,8 @@ def feed_back_blocks(
     row = tl.program_id(0).to(tl.int64) * rows + tl.arange(0, rows)
     in_range = (row < blocks)[:, None]
     at = row[:, None] * 256 + tl.arange(0, 256)[None, :]
-    sums = sum_magnitudes(delta, residual, weight, blocks, codec, True, rows)
-    x = tl.load(residual + at, mask=in_range, other=0.0) + tl.load(
-        delta + at, mask=in_range, other=0.0
-    )
+    sums = sum_magnitudes(delta, residual, weight, blocks, codec, _EVERYWHERE, rows)
+    x = _fed(delta, residual, at, in_range, _EVERYWHERE)
     headers, codes = quantize(x * weight, sums, codec, ternary)
     sent = dequantize(headers[:, None], codes, codec)
     sent = tl.div_rn(sent, sent * 0 + weight)

@@ -44,7 +44,7 @@ def sum_blocks(
     tl.store(to, products + crossed, mask=in_range)
 
 
-@triton.jit
+@triton.jit(do_not_specialize=["chunks"])
 def scramble_blocks(
     sums: tl.tensor,
     start: tl.tensor,
@@ -70,7 +70,7 @@ def scramble_blocks(
     tl.store(to, total, mask=in_range)
 
 
-@triton.jit
+@triton.jit(do_not_specialize=["chunks"])
 def merge(
     sums: tl.tensor,
     secret: tl.tensor,

@@ -13,8 +13,6 @@ _INFINITE = tl.constexpr(0x7F800000)
 
 BF16, FP16, FP32 = 0, 1, 2
 _BF16, _FP16 = tl.constexpr(BF16), tl.constexpr(FP16)
-RULES = ("add_where_changed", "keep_at_zeros", "move_owed")
-_ADD, _MOVE = tl.constexpr(0), tl.constexpr(2)
 
 
 @triton.jit
@@ -162,28 +160,6 @@ def add_weighted(
     if accumulate:
         x = tl.load(total + at, mask=mask, other=0.0) + x
     tl.store(total + at, x, mask=mask)
-
-
-@triton.jit
-def with_residual(
-    x: tl.tensor,
-    e: tl.tensor,
-    weight: tl.tensor,
-    numel: tl.tensor,
-    rule: tl.constexpr,
-    tile: tl.constexpr,
-) -> None:
-    """Changes x and its residual e by one of the `RULES`, which depend on where x is 0."""
-    at = tl.program_id(0).to(tl.int64) * tile + tl.arange(0, tile)
-    mask = at < numel
-    values, owed = tl.load(x + at, mask=mask, other=0.0), tl.load(e + at, mask=mask, other=0.0)
-    is_zero = (values.to(tl.int32, bitcast=True) & _MAGNITUDE) == 0
-    if rule == _ADD:
-        tl.store(x + at, tl.where(is_zero, 0.0, values + owed), mask=mask)
-    else:
-        tl.store(e + at, tl.where(is_zero, owed, 0.0), mask=mask)
-    if rule == _MOVE:
-        tl.store(x + at, tl.where(is_zero, 0.0, values + owed * weight), mask=mask)
 
 
 @triton.jit

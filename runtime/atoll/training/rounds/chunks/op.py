@@ -5,6 +5,7 @@
     step        e = e + Delta - message;  decode the mean;  theta, momentum = Nesterov(mean)
 
 The step writes the next version beside the current one, in the vectors that `residence` lends it.
+Until then the next momentum's vector holds Delta, which is otherwise computed again for each use.
 What is not on the accelerator comes from the host chunk by chunk, and goes back there. If the host
 is the device, it lends none, and the chunks fit a cache.
 
@@ -74,7 +75,7 @@ class ChunkedOp:
         self._held: dict[StateBuffer, Vectors] = {}  # They may give way while the op runs.
         self._out: Vectors = {}
         self._e: torch.Tensor | None = None  # the whole residual, on the device if there is room
-        self._copied: torch.Tensor | None = None
+        self._kept: torch.Tensor | None = None  # the whole Delta, if there is room
 
     def stage(self, model: ModelValues, anchor: StateBuffer) -> None:
         """Defines Delta as anchor.theta - model."""
@@ -108,14 +109,18 @@ class ChunkedOp:
             return passes.DeltaInfo()
         if feedback is not None:
             self._e = feedback.e.to(self._device, non_blocking=True) if self._out else feedback.e
+        mean.use_residual(self._residual if self._mean_feeds else None)
+        self._kept = self._out.get("momentum") if feedback is None or self._mean_feeds else None
         sweep, norms = Sweep(self._numel), []
         for chunk in self._chunks:
             sweep.hash("theta", theta := self._read(self._anchor, "theta", chunk))
-            delta = sweep.delta(theta, self._model, chunk)
+            kept = None if self._kept is None else self._kept[chunk]
+            delta = sweep.delta(theta, self._model, chunk, out=kept)
             del theta
             norms.append(torch.linalg.vector_norm(delta).to("cpu", non_blocking=True))
             self._samples.append(sample_of(delta, chunk.start, self._numel))
             if weight > 0:
+                mean.set_aside(chunk, delta)
                 mean.put(chunk, self._fed(delta, chunk), weight)
             del delta
         mean.end_puts(weight)
@@ -134,9 +139,8 @@ class ChunkedOp:
 
     def reduce(self, *, weight: float, note: int, memo: bytes) -> _core.Outcome:
         """Runs the all-reduce, with the weight of `measure` or with 0."""
-        feedback = self._feedback = self._feedback if weight > 0 else None
-        waits = feedback is not None and feedback.covers_mean and feedback.keeps_unchanged
-        self._mean.use_residual(self._copy_residual if waits else None)
+        self._feedback = self._feedback if weight > 0 else None
+        self._mean.use_residual(self._residual if self._mean_feeds else None)
         self._mean.open(self._device, self._at_once)
         return self._mean.reduce(self._message, self._numel, weight=weight, note=note, memo=memo)
 
@@ -184,6 +188,7 @@ class ChunkedOp:
     def end(self) -> None:
         """Frees all that the op holds."""
         self._model, self._samples, self._held, self._out, self._e = None, [], {}, {}, None
+        self._kept = None
         self._residence.end(self._fragment)
 
     def _read(
@@ -194,41 +199,45 @@ class ChunkedOp:
             return version.host[kind][span].to(self._device, non_blocking=True, copy=copy)
         return vector[span].clone() if copy else vector[span]
 
+    @property
+    def _mean_feeds(self) -> bool:
+        """Whether the mean adds the residual to Delta, which nothing then changes."""
+        feedback = self._feedback
+        return feedback is not None and feedback.covers_mean and feedback.keeps_unchanged
+
     def _delta(self, span: slice) -> torch.Tensor:
+        """Returns some elements of Delta, without the exact numbers."""
+        if self._kept is not None:
+            return self._kept[span]
         assert self._model is not None  # only a weight above 0 has a Delta
-        return self._again.delta(self._read(self._anchor, "theta", span), self._model, span)
+        delta = self._again.delta(self._read(self._anchor, "theta", span), self._model, span)
+        self._mean.set_aside(span, delta)
+        return delta
 
     def _message(self, span: slice) -> torch.Tensor:
         return self._fed(self._delta(span), span)
 
     def _fed(self, delta: torch.Tensor, span: slice) -> torch.Tensor:
-        """Turns Delta into the message, in place."""
-        self._mean.set_aside(span, delta)
-        if (feedback := self._feedback) is not None:
-            e, self._copied = self._copied, None
-            feedback.feed(delta, self._residual(span) if e is None else e, self._weight)
+        """Turns Delta into what the mean takes, in place."""
+        if self._feedback is not None and not self._mean_feeds:
+            self._feedback.feed(delta, self._residual(span), self._weight)
         return delta
 
     def _settle(self, span: slice) -> None:
         """Keeps what the committed op has dropped of the message."""
         if (feedback := self._feedback) is not None:
-            self._mean.set_aside(span, delta := self._delta(span))
-            left = feedback.left(delta, self._residual(span), self._weight, self._mean, span)
-            feedback.e[span].copy_(left, non_blocking=True)
+            delta, e = self._delta(span), self._residual(span)
+            left = feedback.left(delta, e, self._weight, self._mean, span)
+            feedback.e[span].copy_(left, non_blocking=True)  # Torch skips a copy onto itself.
 
-    def _residual(self, span: slice, *, copy: bool = False) -> torch.Tensor:
+    def _residual(self, span: slice) -> torch.Tensor:
         assert self._feedback is not None  # only an op with error feedback asks
         assert self._e is not None
         factors = self._feedback.factors(span, self._mean.summed)
-        e = self._e[span].to(self._device, non_blocking=True, copy=copy or bool(factors))
+        e = self._e[span].to(self._device, non_blocking=True, copy=bool(factors))
         for part, factor in factors:
             e[part].mul_(factor)
         return e
-
-    def _copy_residual(self, span: slice) -> torch.Tensor:
-        """The next message reuses the copy, to spare the bus."""
-        self._copied = self._residual(span, copy=True)
-        return self._copied
 
     def _mean_of(self, chunk: slice) -> torch.Tensor:
         out = torch.empty(chunk.stop - chunk.start, dtype=torch.float32, device=self._device)

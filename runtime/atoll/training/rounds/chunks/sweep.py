@@ -40,9 +40,12 @@ class Sweep:
             self._hashers[name] = Hasher(4 * self._numel, chunk.device)
         self._hashers[name].add(chunk)
 
-    def delta(self, theta: torch.Tensor, model: ModelValues, span: slice) -> torch.Tensor:
+    def delta(
+        self, theta: torch.Tensor, model: ModelValues, span: slice, out: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """Returns theta - model for the elements `span`, which `theta` holds."""
-        out, parameters = theta.new_empty(theta.shape), model.placements_in(span)
+        out = theta.new_empty(theta.shape) if out is None else out
+        parameters = model.placements_in(span)
         if theta.is_cuda:
             from atoll.system.accelerator import vectors
 

@@ -120,6 +120,10 @@ def _add_work(
     start = base.state.nearest_theta if isinstance(base, _Anchor) else base
     if shared.device is None and not part.on_host:  # The model's copy needs a vector of its own.
         part.subtract_from(start, unsent := shared.scratch.take(part.numel))()
+    elif start is base and start.is_cuda and theta.is_cuda:  # One pass gives the same bits.
+        part.subtract_from(start, start, residual=theta, reversed_=True)
+        part.scatter_work(start[:], theta)
+        return
     else:
         unsent = start if start is base else shared.scratch.take(part.numel).copy_(start)
         part.subtract_from(unsent, unsent)  # What follows runs on the same stream.
