@@ -22,13 +22,13 @@ import argparse
 import asyncio
 import json
 import os
-import statistics
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from statistics import median
 from typing import Any
 from unittest import mock
 
@@ -160,7 +160,7 @@ class Island:
                 if outer.just_synced:
                     self._say(f"round {outer.round} has ended after step {taken} of {steps}")
             answer = {"marks": marks, "choice": outer.choice, "peak": self._peak()}
-            answer["steps_s"] = outer.rounds.controller.progress_state.memory["steps"]
+            answer["memory"] = outer.rounds.controller.progress_state.memory
 
             def train_on() -> int:
                 first, end = outer.steps_taken, outer.round + PROFILED_ROUNDS
@@ -260,7 +260,8 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
         "tokens": args.accumulate * args.batch_size * args.length,
         "link": args.link,
         "choice": auto["choice"],
-        "steps_s": {name: statistics.median(recent) for name, recent in auto["steps_s"].items()},
+        "steps_s": {name: median(recent) for name, recent in auto["memory"]["steps"].items()},
+        "own_s": median(auto["memory"]["own"]),
         "steps": last - first,
         "plain_s": [before["step_s"], after["step_s"]],
         "auto_s": (last_s - first_s) / (last - first),
@@ -310,6 +311,7 @@ def main() -> None:
     print(f"  {found['choice']}")
     for name, seconds in found["steps_s"].items():
         print(f"  {name} has reported steps of {seconds:.4f} s")
+    print(f"  Auto counts {found['own_s']:.4f} s of its own for a round")
     parts_s, plain_s = found["parts_s"], (before_s + after_s) / 2
     parts_s["interpreter"] = found["auto_s"] - plain_s - sum(parts_s.values())
     for name, seconds in parts_s.items():

@@ -20,10 +20,11 @@ def rehearse(
     exchange_s: Callable[[str], float],
     served: Callable[[int], int] = lambda round_: 0,
     goal: Callable[[int], int] | None = None,
+    own_s: float = 0.0,
 ) -> Iterator[Settings]:
     """Yields each round's settings. `steps_s` is by island, `exchange_s` by codec, and the bytes
     `served` to joiners by round. `goal` returns the length that the loop has announced after so
-    many steps. A step has one sample on each island."""
+    many steps. A step has one sample on each island. A round costs the first one `own_s`."""
     progress_state, last_s = (
         state.ProgressState(plans=(state.RoundPlan(round=0, changed=policy.first),)),
         0.0,
@@ -40,7 +41,7 @@ def rehearse(
             RoundReport(
                 work=Work(taken[n], taken[n]),
                 goal=Work(goal(progress_state.done.steps + now["sync_every"]) if goal else steps),
-                timing=replace(timing, island=f"island-{n}", step_s=step_s),
+                timing=replace(timing, island=f"island-{n}", step_s=step_s, own_s=own_s * (n == 0)),
             )
             for n, step_s in enumerate(steps_s)
         ]

@@ -136,6 +136,32 @@ def test_an_assumed_line_gets_the_choices_of_a_measured_one(cost):
     assert assumed == rounds_of(2400, cost, largest=1 / 16)
 
 
+def with_own_cost(steps, own_s, **options):
+    """Returns the steps of a round after the start, on a link that allows rounds of two."""
+    rounds = rehearse(AutoPolicy(**options), steps, [1.0, 1.0], lambda _: 0.1, own_s=own_s)
+    return next(itertools.islice(rounds, 15, None))["sync_every"]
+
+
+@pytest.mark.parametrize("own_s", [0.05, 0.13, 0.55])
+def test_a_long_run_spends_a_fiftieth_on_its_own_work_for_rounds(own_s):
+    steps = with_own_cost(100_000, own_s)
+    assert own_s / steps <= 0.02 < own_s / (steps - 1)
+    assert with_own_cost(100_000, own_s, assumed_steps=0.1) == with_own_cost(100_000, 0) == 2
+
+
+@pytest.mark.parametrize("length", [300, 1000, 5000])
+def test_a_short_run_saves_no_time_that_would_cost_more_in_tokens(length):
+    def hours(steps):
+        return (1 + 0.55 / steps) * token_factor(length / steps, 2)
+
+    steps = with_own_cost(length, 0.55)
+    assert steps == min(range(1, 29), key=hours) < 20
+    run = recipe.Situation(
+        islands=2, step=0, total_steps=length, exchange_steps=0.1, own_steps=0.55
+    )
+    assert [*forecast.stretches(run, {})][-1][0]["sync_every"] == steps
+
+
 def test_the_lead_comes_with_the_momentum():
     rounds = rounds_of(2400, 30, largest=1 / 16)[:-2]
     assert {(bool(one["outer_momentum"]), one.get("lead")) for one in rounds} == {

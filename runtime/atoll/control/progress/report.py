@@ -31,6 +31,8 @@ class Timing:
     """What it has sent to joiners since its last report."""
     load: float = 0.0
     """Its part of a divided batch, over the part that its size alone would give it."""
+    own_s: float = 0.0
+    """What the round has cost its steps without any waiting: the loop's work, and the kernels."""
 
 
 @dataclass(frozen=True, slots=True)

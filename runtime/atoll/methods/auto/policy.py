@@ -118,6 +118,7 @@ class AutoPolicy:
             largest=self.largest,
             replay_steps=_replay_steps(memory),
             copy_steps=median_low(memory.get("copies", [0.0])),
+            own_steps=own_steps(memory) if self.assumed_steps is None else 0.0,
             steady_gain=memory["gain"],
             normalizes=self.normalizes,
             is_known=self.is_known,
@@ -215,6 +216,12 @@ def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:
     return float(median_low(seconds) / min(steps_s)) if seconds and steps_s else 0.0
 
 
+def own_steps(memory: Mapping[str, Any]) -> float:
+    """Returns the most that a round costs an island beside its waits, in the fastest's steps."""
+    steps_s = [median_low(recent) for recent in memory.get("steps", {}).values() if recent]
+    return float(median_low(memory["own"]) / min(steps_s)) if memory.get("own") and steps_s else 0.0
+
+
 def _remembered(
     memory: Mapping[str, Any], timings: Sequence[Timing], bits: float
 ) -> dict[str, Any]:
@@ -236,6 +243,7 @@ def _remembered(
         **({"copies": added(memory.get("copies", ()), copy)} if copy else {}),
         "steps": {one.island: added(steps.get(one.island, ()), one.step_s) for one in timings},
         "exchanges": added(memory.get("exchanges", ()), exchange_s and [exchange_s, bits]),
+        "own": added(memory.get("own", ()), max((one.own_s for one in timings), default=0)),
         "agreement": added(memory.get("agreement", ()), cosines and median_low(cosines)),
     }
 

@@ -20,6 +20,7 @@ from atoll.control.progress.settings import (
     WARM_UP,
     Settings,
 )
+from atoll.methods.auto import token_factor as law
 from atoll.training.rounds.schedule import ops_at_once
 
 COARSE, FINE = "two_bit", "int8"
@@ -44,6 +45,8 @@ _FRAGMENTS = {4_000_000_000: 32, 1_000_000_000: LARGE, 250_000_000: 8, 100_000_0
 so the best number grows with the root of the model."""
 _COPYING = 0.1
 """An elastic island's copies take at most this part of a round. No delay hides them."""
+_WORKING = 1 / 50
+"""An island's own work for a round takes at most this part of it, if the run has enough rounds."""
 _REPLAYING = 1 / 4
 """The means take at most this part of a joiner's link, which adds 15 % to its transfer."""
 _REPLAYING_SLOW, SLOWER_LINK = 1 / 6, 2.0
@@ -103,6 +106,7 @@ class Situation:
         largest: The largest fragment's part of the model.
         replay_steps: The time in which a mean reaches a joiner that is catching up, in steps.
         copy_steps: The time in which an elastic island copies its model each round, in steps.
+        own_steps: What a round costs an island without any waiting, in steps.
         exchanges_left: How many more exchanges the budget allows in the run.
         least_steps: The budget's bound on a round, where the run's length is unknown.
         steady_gain: The result of the function of that name, or None before any measurement.
@@ -122,6 +126,7 @@ class Situation:
     shortened: float = math.inf
     largest: float = 1.0
     copy_steps: float = 0.0
+    own_steps: float = 0.0
     replay_steps: float = 0.0
     exchanges_left: float = math.inf
     least_steps: int = 1
@@ -250,9 +255,26 @@ def round_steps(now: Situation, *, may_overlap: bool = True) -> int:
         free = max(free, now.replay_steps / (_REPLAYING_SLOW if is_slow else _REPLAYING))
     elif now.islands == 1:
         free = max(min(_LONE_STEPS, now.length / 100), _LONE_STEPS * now.exchange_steps)
-    free = max(free, now.copy_steps / _COPYING)
+    free = max(free, now.copy_steps / _COPYING, _working_steps(now))
     most = min(_GROWTH * now.step, now.length / _FEWEST_ROUNDS, _MOST_STEPS)
     return max(math.ceil(min(free, most)), _budgeted_steps(now), now.least_steps)
+
+
+def _working_steps(now: Situation) -> int:
+    """Returns the shortest round in which an island's own work hardly counts.
+
+    Fewer rounds need more tokens, by the law of `token_factor`, and follow the recipe less closely.
+    So a round grows only while that costs less time than it saves.
+    """
+
+    def hours(steps: int) -> float:
+        extra_tokens = law.SCALE * (math.sqrt(now.islands) - 1) * math.sqrt(steps / now.length)
+        return (1 + now.own_steps / steps) * (1 + extra_tokens)
+
+    steps, most = 1, min(now.own_steps / _WORKING, _MOST_STEPS) * (now.islands > 1)
+    while steps < most and hours(steps + 1) < hours(steps):
+        steps += 1
+    return steps
 
 
 def _hidden_steps(now: Situation, may_overlap: bool) -> float:

@@ -58,7 +58,7 @@ class PolicyController(RoundController):
     # --- measuring --------------------------------------------------------------------------------
 
     def stop_timing_step(self) -> None:
-        self._stopwatch.pause()
+        self._stopwatch.end_step()
         if self._has_quorum:  # It must know how far the device is, to foresee being late.
             self._stopwatch.keep_up()
 
@@ -66,14 +66,15 @@ class PolicyController(RoundController):
     def next_step_s(self) -> float:
         return self._stopwatch.next_step_s
 
-    def start_timing_step(self) -> None:
-        self._stopwatch.resume()
+    def start_timing_step(self, *, has_done_ops: bool) -> None:
+        self._stopwatch.begin_step(has_done_ops=has_done_ops)
 
     def note_op(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         self._stopwatch.note(seconds, replay_s=replay_s, agreement=agreement)
 
     def report(self, orders: tuple[Order, ...]) -> RoundReport:
-        report, timing, ledger = super().report(orders), self._stopwatch.take(), self._ledger
+        report, residence, ledger = super().report(orders), self._shared.residence, self._ledger
+        timing = self._stopwatch.take(0.0 if residence is None else residence.kernels_s)
         if ledger.division is not None and report.work.samples:
             sizes = sum(relative_size(one.peer) for one in ledger.ahead or ledger.shares) or 1
             fair = ledger.division.size * relative_size(self._shared.session.peer_id) / sizes

@@ -257,8 +257,8 @@ class RoundController:
         """The time until an accelerator would end one more step, or 0 if unknown."""
         return 0.0
 
-    def start_timing_step(self) -> None:
-        """Called just before the script goes on."""
+    def start_timing_step(self, *, has_done_ops: bool) -> None:
+        """Called just before the script goes on, with whether an op was launched or absorbed."""
 
     def note_op(self, seconds: float, *, replay_s: float, agreement: Callable[[], float]) -> None:
         """Called with the measurements of each op (see `Timing`), wherever ops are absorbed."""

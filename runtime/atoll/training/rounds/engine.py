@@ -176,6 +176,7 @@ class Rounds:
         self.script.after_step(tally.steps, loss)
         self.controller.stop_timing_step()
         self.server.watch_joiners()
+        ops = self.launched, self.absorbed
         with session.comeback.rejoin_after_outage():
             session.comeback.raise_if_expelled(tally.steps)
             session.between_steps()
@@ -183,7 +184,7 @@ class Rounds:
             self.advance(tally.steps_in_round)
             self.halt_if_ordered()
         self.script.before_next_step()
-        self.controller.start_timing_step()
+        self.controller.start_timing_step(has_done_ops=ops != (self.launched, self.absorbed))
 
     def advance(self, steps: int | None) -> None:
         """Does what is due after `steps` inner steps of the round. None ends the round."""

@@ -122,7 +122,8 @@ class OpQueue:
                 self.stream.wait_for_steps(unless=op.flight.done)
             session.report(phase="exchanging")
         try:
-            yield op
+            with session.activity.aside() if waits else contextlib.nullcontext():
+                yield op
         except (errors.MismatchError, errors.OpAborted, errors.DeadlineExceeded):
             self._handle_failure(op.staged)
             raise

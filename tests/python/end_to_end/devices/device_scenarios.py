@@ -28,6 +28,7 @@ from atoll.training.island.group import IslandGroup
 from atoll.training.island.vote import IslandVote
 from atoll.training.job.stopwatch import Stopwatch
 from atoll.training.rounds.state.outer_device import ExchangeStream
+from atoll.transport.state.manifest import bytes_of, digest
 
 sys.path += [str(Path(__file__).parents[2] / name) for name in ("", "control/rpc", "methods")]
 
@@ -35,6 +36,7 @@ from churn import Model, churn_at, method, run_job
 from forked_islands import in_islands
 
 UNIT = 64 << 10
+AUTOS_DIGEST = "528c477c40dc844fa9cdad2087dfa941"
 IS_REAL = hasattr(torch._C, "_cuda_hasPrimaryContext") and torch._C._cuda_getDeviceCount() > 0
 
 
@@ -122,6 +124,31 @@ def pairs():
     with tempfile.TemporaryDirectory() as folder:
         assert torch.equal(train("cuda", folder, 3), train(None, f"{folder}/host", 3))
         train("cuda", folder, 9, on_step=churn_at(death=(4, 2), joins=[(5, 2)]))
+
+
+def autos_rounds():
+    """Three islands get the host's bits, with a lead, exact numbers, zeros and a partial block.
+    The digest is that of release 0.7."""
+
+    def model():
+        made = Model(29)
+        for parameter in made.parameters():
+            numbers = torch.arange(parameter.numel()).view_as(parameter)
+            parameter.data = (numbers * numbers % 1009 - 504) / 256 * (numbers % 300 > 9)
+        return made.to(own_device())
+
+    def train(device):
+        options = {"codec": "two_bit", "fragments": 2, "delay_steps": 1, "inner_gain": 1}
+        make = method("Auto", sync_every=3, outer_momentum=0.5, outer_device=device, **options)
+        job = run_job(make, rounds=4, founders=3, model=model, settings={"probe": False})
+        tensors = []
+        for island in job.islands:
+            assert (island.method.rounds.shared.device is None) == (device == "cpu")
+            tensors += [*island.model.parameters(), *island.method.saved.own_tensors().values()]
+        return digest(bytes_of(torch.cat([x.detach().cpu().view(-1) for x in tensors])))
+
+    own_device()
+    assert (found := [train("cpu"), train("cuda")]) == [AUTOS_DIGEST] * 2, found
 
 
 def large_activations():
@@ -316,11 +343,11 @@ def a_device_that_is_behind():
     type(stand_in := torch.cuda.stand_in).is_behind = True
     with atoll.join({"metrics_port": -1}) as session:
         watch = Stopwatch(session, IslandVote(session, 1), own_device())
-        watch.resume()
-        for waits in (0, 1, 2):
-            watch.pause()
+        watch.begin_step()
+        for waits in (0, 1, 3):  # The third also reads the turn between the first two steps.
+            watch.end_step()
             watch.keep_up()
-            watch.resume()
+            watch.begin_step()
             assert stand_in.counts["waits"] == waits
         step_s = watch.take().step_s
         watch.keep_up()

@@ -12,6 +12,8 @@ import atoll
 from atoll.control.progress.settings import SLOW
 from atoll.methods.auto.policy import AutoPolicy
 from atoll.system.accelerator.bus import Timer
+from atoll.training.rounds.script.side import ScriptSide
+from atoll.training.rounds.timing.merge import KeepWork
 
 pytestmark = pytest.mark.in_memory
 
@@ -38,16 +40,16 @@ class Accelerator:
         )
 
 
-def run(monkeypatch, on_step, *, steps, islands=2, **options):
-    """Returns the step times that each island has reported, and each round's slow islands. An
-    exchange takes a few steps. `on_step` also gets an accelerator of the island."""
+def run(monkeypatch, on_step, *, steps, islands=2, field="step_s", **options):
+    """Returns the values of a `field` that each island has reported, and each round's slow islands.
+    An exchange takes a few steps. `on_step` also gets an accelerator of the island."""
     reported, slow, choose, own = {}, {}, AutoPolicy.choose, threading.local()
 
     def watched(policy, state, reports, *, round_, islands):
         chosen, memory = choose(policy, state, reports, round_=round_, islands=islands)
         slow[round_] = set(chosen.get(SLOW, ()))
         for timing in (report.timing for report in reports if report.timing.step_s):
-            reported.setdefault(timing.island, set()).add(timing.step_s)
+            reported.setdefault(timing.island, set()).add(getattr(timing, field))
         return chosen, memory
 
     def make(session, model, inner):
@@ -115,6 +117,29 @@ def test_a_step_has_no_time_of_a_round_or_a_collective_within_it(monkeypatch, wa
 
     reported, _ = run(monkeypatch, on_step, steps=4)
     assert max(reported["a"] | reported["b"]) == pytest.approx(STEP_S, abs=HOST_S)
+
+
+@pytest.mark.sampled("device")
+@pytest.mark.parametrize("worker", ["host", "device"])
+def test_a_rounds_own_time_is_its_work_without_its_waits(monkeypatch, worker):
+    """Each of two fragments takes half a step to merge. The loop also waits for every result, and
+    `step()` takes a tenth of a step even without any op."""
+    devices = {}
+
+    def work(seconds):
+        if device := devices.get(threading.get_ident()):
+            time.sleep(seconds) if worker == "host" else device.queue(seconds)
+
+    def on_step(island, device):
+        devices[threading.get_ident()] = device
+        device.queue(STEP_S)
+        device.event().synchronize()
+
+    monkeypatch.setattr(KeepWork, "apply", lambda *_: work(STEP_S / 2))
+    monkeypatch.setattr(ScriptSide, "before_next_step", lambda _: work(STEP_S / 10))
+    options = {"sync_every": 10, "delay_steps": 1, "fragments": 2}
+    reported, _ = run(monkeypatch, on_step, steps=50, field="own_s", **options)
+    assert max(reported["a"]) == pytest.approx(1.4 * STEP_S, abs=0.05 * STEP_S), reported
 
 
 @pytest.mark.full

@@ -177,6 +177,7 @@ class ChunkedOp:
                     home[chunk].copy_(new[kind], non_blocking=True)
             del mean, old, new
         is_finite, digests = sweep.end(self._mean.drain)
+        self._residence.note_step(sum(timer.seconds() for timer in sweep.timers), self._numel)
         if self._feedback is not None:
             self._feedback.note_summed(self._mean.summed)
         if samples:

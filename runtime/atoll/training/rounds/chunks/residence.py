@@ -7,12 +7,13 @@ with its next op, and gives way at once.
 Vectors are lent before an op is launched. So whatever the training's stream has queued on their
 earlier contents has ended when the op begins.
 
-Thread: whichever calls the engine. The exchange calls `adopt` and `end`.
+Thread: whichever calls the engine. The exchange calls `note_step`, `adopt` and `end`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from typing import TYPE_CHECKING, Protocol
 
 import torch
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 
     from atoll.training.rounds.state.outer_state import OuterState
     from atoll.training.rounds.state.state_buffer import StateBuffer, Vectors
+
+_STEPS_OF_EXCHANGE = 100 / 20
+"""An exchange moves so many bytes a parameter, and its outer step so many."""
 
 
 class Movable(Protocol):
@@ -50,6 +54,19 @@ class Residence:
         self._placed: set[int] = set()  # the fragments whose residual is on the accelerator
         self._busy: set[int] = set()
         self._may_grow: Callable[[], bool] = lambda: True
+        self._number_s = 0.0  # the outer step's least time for one number
+
+    def note_step(self, seconds: float, numel: int) -> None:
+        """Takes the accelerator's time for an outer step. The least counts, since the others
+        include waits behind the training's kernels."""
+        if seconds:
+            self._number_s = min(self._number_s or math.inf, seconds / numel)
+
+    @property
+    def kernels_s(self) -> float:
+        """How long the kernels of a round's exchanges take, or 0 on the host."""
+        numel = sum(buffer.home["theta"].numel() for buffer in self._state.current)
+        return _STEPS_OF_EXCHANGE * self._number_s * numel
 
     def include(self, residuals: Sequence[Movable]) -> None:
         self.residuals = residuals

@@ -9,6 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from atoll.model.flat import passes
+from atoll.system.accelerator.bus import Timer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +27,8 @@ class Sweep:
     def __init__(self, numel: int) -> None:
         self._numel, self._is_finite = numel, True
         self._flag: torch.Tensor | None = None
+        self.timers: list[Timer] = []
+        """An accelerator's time for each `step`."""
         self._hashers: dict[str, Hasher] = {}
         self._digests: defaultdict[str, passes.Digests] = defaultdict(tuple)
 
@@ -70,6 +73,7 @@ class Sweep:
         if mean.is_cuda:
             from atoll.system.accelerator import vectors
 
+            self.timers.append(timer := Timer(mean.device))
             self._flag = vectors.take_outer_step(
                 *tensors,
                 eta=eta,
@@ -78,6 +82,7 @@ class Sweep:
                 holds_at_zero=holds_at_zero,
                 non_finite=self._flag,
             )
+            timer.stop()
         else:
             info = passes.take_outer_step(*tensors, eta=eta, mu=mu, holds_at_zero=holds_at_zero)
             self._is_finite &= info.finite
