@@ -24,6 +24,7 @@ from sooner_cases import (
     Result,
     stored,
 )
+from sooner_forecast import stored_forecasts
 
 _TITLES = {
     LORA: "LoRA",
@@ -58,7 +59,8 @@ has a third of the speed. A kill ends one site's process after a third of the st
 launcher starts it again.
 
 Times run from the first step to the last process's exit. The *floor* is the time alone, divided by
-the sum of the sites' speeds.
+the sum of the sites' speeds. The *forecast* is that of `atoll plan`, from a rehearsal of the script
+and the link's figures; `sooner_forecast.py` has the commands.
 
 {{sleeping}}
 *DDP* is the same script with torch's `DistributedDataParallel` over gloo, on the same links, in the
@@ -92,8 +94,8 @@ def page(folder: Path) -> str:
     sleeping = [job for job in jobs if job.recipe.layers]
     return _PAGE.format(
         sleeping=_table(
-            "recipe | sites | alone | with atoll | floor | sooner | DDP | DDP is sooner",
-            [_sleeping_row(job, results) for job in sleeping],
+            "recipe | sites | alone | with atoll | forecast | floor | sooner | DDP | DDP is sooner",
+            [_sleeping_row(job, results, folder) for job in sleeping],
         ),
         parts=_table(
             f"recipe | sites | the first {_WARM_STEPS} steps | a later step | the last step | "
@@ -101,8 +103,8 @@ def page(folder: Path) -> str:
             [_parts_row(case, results[case]) for case in _with_runs_alone(sleeping)],
         ),
         computing=_table(
-            "steps | alone | two sites | sooner",
-            [_computing_row(job, results) for job in jobs if not job.recipe.layers],
+            "steps | alone | two sites | forecast | sooner",
+            [_computing_row(job, results, folder) for job in jobs if not job.recipe.layers],
         ),
         conditions=_conditions(results),
     )
@@ -125,10 +127,18 @@ def _later_steps_s(result: Result) -> list[float]:
     return [end - before for before, end in pairwise(result.step_ends_s[_WARM_STEPS - 1 :])]
 
 
-def _sleeping_row(job: Case, results: dict[Case, Result]) -> list[str]:
+def _forecast(job: Case, result: Result, folder: Path) -> str:
+    seconds = stored_forecasts(folder).get(job.name)
+    return (
+        "" if seconds is None else f"{seconds:.0f} s, {100 * (seconds / result.seconds - 1):+.0f} %"
+    )
+
+
+def _sleeping_row(job: Case, results: dict[Case, Result], folder: Path) -> list[str]:
     alone_s, result = results[Case(recipe=job.recipe)].seconds, results[job]
     times = (alone_s, result.seconds, alone_s / sum(job.speeds))
     row = [*_names(job), *(f"{seconds:.0f} s" for seconds in times)]
+    row.insert(-1, _forecast(job, result, folder))
     row.append(f"**{alone_s / result.seconds:.2f}**")
     if (ddp := results.get(replace(job, is_ddp=True))) is None:
         return [*row, "", ""]
@@ -144,10 +154,11 @@ def _parts_row(case: Case, result: Result) -> list[str]:
     return [*_names(case), *cells, *(f"{seconds:.1f} s" for seconds in end_s)]
 
 
-def _computing_row(job: Case, results: dict[Case, Result]) -> list[str]:
+def _computing_row(job: Case, results: dict[Case, Result], folder: Path) -> list[str]:
     alone_s, job_s = results[Case(recipe=job.recipe)].seconds, results[job].seconds
     times = (f"{seconds:.0f} s" for seconds in (alone_s, job_s))
-    return [str(results[job].steps), *times, f"**{alone_s / job_s:.2f}**"]
+    forecast = _forecast(job, results[job], folder)
+    return [str(results[job].steps), *times, forecast, f"**{alone_s / job_s:.2f}**"]
 
 
 def _conditions(results: dict[Case, Result]) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[3] / "tests" / "wan"))
 
-from sooner_cases import ROUND_TRIP_MS, Case, Result
+from sooner_cases import ROUND_TRIP_MS, Case, Recipe, Result
 from wan_lab import ROOT, Lab
 from wan_profile import parse
 
@@ -39,7 +39,9 @@ class Sites:
         self._environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
         for site in self.folders:
             site.mkdir(parents=True)
-        self._command = self._sleeping_command() if case.recipe.layers else self._trl_command()
+        self._command = [sys.executable, str(RECIPE), *case.recipe.arguments]
+        if not case.recipe.layers:
+            self._command = trl_command(case.recipe, self.folders)
 
     def start(self) -> None:
         if self._case.is_ddp:
@@ -60,23 +62,6 @@ class Sites:
         for process in self._running:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(30)
-
-    def _sleeping_command(self) -> list[str]:
-        return [sys.executable, str(RECIPE), *self._case.recipe.arguments]
-
-    def _trl_command(self) -> list[str]:
-        from huggingface_hub import snapshot_download
-
-        snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
-        for site in self.folders:
-            (site / "rows").mkdir()
-            shutil.copy(ROOT / "examples" / "harbor.jsonl", site / "rows" / "train.jsonl")
-        settings = (
-            f"--model_name_or_path {MODEL} --dataset_name rows --output_dir out --use_peft true "
-            f"--learning_rate 1e-3 --per_device_train_batch_size 8 --report_to none --use_cpu true "
-            f"--bf16 false --max_steps {self._case.recipe.steps}"
-        )
-        return [str(Path(sys.executable).with_name("trl")), "sft", *settings.split()]
 
     def _start_ddp(self) -> None:
         ranks = self._case.sites
@@ -140,6 +125,22 @@ class Sites:
         path = self.folders[0] / "events"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [event for event in map(json.loads, lines) if event["kind"] == kind]
+
+
+def trl_command(recipe: Recipe, folders: list[Path]) -> list[str]:
+    """Also puts its data into the folders."""
+    from huggingface_hub import snapshot_download
+
+    snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
+    for site in folders:
+        (site / "rows").mkdir()
+        shutil.copy(ROOT / "examples" / "harbor.jsonl", site / "rows" / "train.jsonl")
+    settings = (
+        f"--model_name_or_path {MODEL} --dataset_name rows --output_dir out --use_peft true "
+        f"--learning_rate 1e-3 --per_device_train_batch_size 8 --report_to none --use_cpu true "
+        f"--bf16 false --max_steps {recipe.steps}"
+    )
+    return [str(Path(sys.executable).with_name("trl")), "sft", *settings.split()]
 
 
 def measure(case: Case, folder: Path) -> Result:

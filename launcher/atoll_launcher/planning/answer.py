@@ -19,7 +19,7 @@ from atoll_launcher.planning.node import gib
 from atoll_launcher.planning.outlook import WORTH, Change, Outlook, changes, lone_hours, outlook_of
 from atoll_launcher.planning.question import Question
 from atoll_launcher.planning.trial import TrialRun, read_cost, trial_for
-from atoll_launcher.units import format_count
+from atoll_launcher.units import format_count, format_hours
 from atoll_launcher.watch.plain import printable, scaled_bytes
 
 CREDIBLE = 0.3
@@ -29,6 +29,10 @@ _NOTICEABLE = 1.05
 _WASTEFUL = 2.0
 _INDENT = 13
 _ALONE = "one site alone"
+_FINE_TUNE = (
+    "not forecast: this counts as a fine-tune, whose sites take the recipe's steps "
+    "(bench/results/fine_tuning.md)"
+)
 _LABELS = {"line": "link"}
 """The text's labels for keys of the JSON that have another name."""
 
@@ -79,6 +83,7 @@ def answer_of(question: Question, wires: Wires) -> Answer:
         question = replace(question, trial=trial.measured(*read_cost(*question.trial_results)))
         outlook = outlook_of(question, wires)
     is_useful = wires.network.islands > 1 and trial.hours < outlook.likely_hours / 2
+    is_useful &= not question.is_fine_tune
     is_known = site is not None and site.node.gpu_bytes > 0
     return Answer(
         question=question,
@@ -101,11 +106,15 @@ def as_object(answer: Answer) -> dict[str, object]:
     return {
         "verdict": _headline(answer),
         "pays": answer.sites > 1 and answer.beats_one_site and answer.fewer is None,
+        "caveat": question.caveat,
         "recommendation": _recommendation(answer),
         "hours": found.auto.hours,
         "best_hours_to_equal_loss": found.likely_hours,
         "hours_to_equal_loss": list(found.equal_hours),
         "hours_alone": answer.lone_hours,
+        "spent_s": found.auto.spent_s,
+        "start_s": question.recipe and question.recipe.start_s,
+        "is_fine_tune": question.is_fine_tune,
         "loss_cost": [found.loss.low, found.loss.high],
         "best_loss_cost": found.loss.best,
         "rounds": found.auto.rounds,
@@ -127,7 +136,7 @@ def as_object(answer: Answer) -> dict[str, object]:
         "tokens": question.tokens,
         "batch": question.batch,
         "batch_factor": found.batch_factor,
-        "step_s": float(question.request.network.step_s.min()),
+        "step_s": found.auto.step_s,
         "assumed": dict(_assumed(answer)),
     }
 
@@ -139,6 +148,7 @@ def as_text(answer: Answer) -> str:
     return "\n".join(
         [
             *textwrap.wrap(_headline(answer), width),
+            *textwrap.wrap(answer.question.caveat, width),
             *textwrap.wrap(_recommendation(answer), width),
             "",
             *_labelled(dict(_figures(answer)), width),
@@ -172,17 +182,20 @@ def _headline(answer: Answer) -> str:
 def _verdict(answer: Answer) -> str:
     sites, hours = f"{answer.sites:,} sites", answer.outlook.likely_hours
     if answer.sites == 1:
-        return f"One site needs {_span(answer.lone_hours)}; --sites 4 --link 200mbit compares more"
+        alone = format_hours(answer.lone_hours)
+        return f"One site needs {alone}; --sites 4 --link 200mbit compares more"
     if not answer.beats_one_site:
         how = "sooner" if answer.lone_hours * WORTH < hours else "about as soon"
-        return f"{sites} do not pay: one site alone reaches the same loss {how}"
+        does = "ends the run" if answer.question.is_fine_tune else "reaches the same loss"
+        return f"{sites} do not pay: one site alone {does} {how}"
     if answer.fewer is not None:
         return (
             f"So many sites do not pay: {answer.fewer.value:,.0f} are as fast as {answer.sites:,}"
         )
     gain = answer.lone_hours / hours
+    do = "end the run" if answer.question.is_fine_tune else "reach one site's loss"
     return (
-        f"{sites} reach one site's loss in about {_span(hours)}: {gain:.1f} times sooner, for "
+        f"{sites} {do} in about {format_hours(hours)}: {gain:.1f} times sooner, for "
         f"{answer.sites / gain:.1f} times the GPU hours"
     )
 
@@ -203,6 +216,8 @@ def _recommendation(answer: Answer) -> str:
         return (
             f"{text} only if time matters more than money: over half of their GPU hours are extra."
         )
+    if answer.question.is_fine_tune:
+        return f"{text}."
     if answer.outlook.equal_hours[1] * WORTH <= answer.lone_hours:
         return f"{text}: they win over the whole range."
     if answer.trial is None or answer.question.trial is not None:
@@ -221,8 +236,8 @@ def _next_step(answer: Answer) -> str:
     batch = f" of {format_count(run.batch)} tokens" if run.batch else ""
     return (
         f"To narrow the range, train {model} for {run.steps:,} steps{batch} twice on one site, "
-        f"about {_span(run.hours)} in all: with `atoll run --standalone --islands 1`, and with "
-        f"`--islands {run.islands}`, the same total batch and "
+        f"about {format_hours(run.hours)} in all: with `atoll run --standalone --islands 1`, and "
+        f"with `--islands {run.islands}`, the same total batch and "
         f"`Auto(..., exchange_steps={run.exchange_steps:g})`. Then repeat this command with "
         "the two held-out losses, in that order, after --trial (docs/size/planning.md)."
     )
@@ -231,11 +246,21 @@ def _next_step(answer: Answer) -> str:
 def _figures(answer: Answer) -> Iterator[tuple[str, str]]:
     question, found = answer.question, answer.outlook
     run = f"{question.request.job.steps:,} steps"
-    run = f"{format_count(question.tokens)} tokens" if question.tokens else run
+    if question.tokens and question.recipe is None:
+        run = f"{format_count(question.tokens)} tokens"
     if answer.sites > 1:
-        yield f"{answer.sites:,} sites", f"{_span(found.auto.hours)} for {run}; {_equal(found)}"
-    yield "one site", _span(answer.lone_hours) + (" alone" if answer.sites > 1 else f" for {run}")
-    if answer.sites > 1:
+        equal = "" if question.is_fine_tune else f"; {_equal(found)}"
+        yield f"{answer.sites:,} sites", f"{format_hours(found.auto.hours)} for {run}{equal}"
+    yield (
+        "one site",
+        format_hours(answer.lone_hours) + (" alone" if answer.sites > 1 else f" for {run}"),
+    )
+    if answer.sites > 1 and question.recipe is not None:
+        spent = found.auto.spent_s.items()
+        yield "time", "; ".join(f"{what} {format_hours(s / 3600)}" for what, s in spent if s)
+    if answer.sites > 1 and question.is_fine_tune:
+        yield "loss", _FINE_TUNE
+    elif answer.sites > 1:
         if found.loss.low <= CREDIBLE:
             yield "range", _hours_range(answer)
         yield "tokens", _loss(answer)
@@ -245,7 +270,8 @@ def _figures(answer: Answer) -> Iterator[tuple[str, str]]:
             f"tokens of one site with {format_count(question.lone_batch)} (by arXiv 2410.21676)"
         )
         yield "batch", text
-    yield "memory", _memory(answer)
+    if question.recipe is None:  # A rehearsal measures it.
+        yield "memory", _memory(answer)
     if answer.sites > 1:
         sent = scaled_bytes(found.auto.sent_bytes)
         price = f"{_dollars(answer.egress_cost)} in all at ${question.egress:g} a GB"
@@ -257,13 +283,17 @@ def _figures(answer: Answer) -> Iterator[tuple[str, str]]:
 def _equal(found: Outlook) -> str:
     if found.loss.best > CREDIBLE:
         return "they may never reach one site's loss"
-    return f"about {_span(found.likely_hours)} to reach one site's loss"
+    return f"about {format_hours(found.likely_hours)} to reach one site's loss"
 
 
 def _hours_range(answer: Answer) -> str:
     found, trial = answer.outlook, answer.question.trial
     least, most = found.equal_hours
-    hours = f"{_span(least)} or far more" if found.loss.high > CREDIBLE else _span(least, most)
+    hours = (
+        f"{format_hours(least)} or far more"
+        if found.loss.high > CREDIBLE
+        else format_hours(least, most)
+    )
     if trial is not None:
         side = "above" if trial.cost >= 0 else "below"
         measured = f"{100 * abs(trial.cost):.1f} % {side} one, give or take {100 * trial.noise:.1f}"
@@ -287,6 +317,8 @@ def _loss(answer: Answer) -> str:
 
 
 def _extrapolations(answer: Answer) -> Iterator[str]:
+    if answer.question.is_fine_tune:
+        return iter(())
     return loss_cost.extrapolations(
         params=answer.question.shape.params, islands=answer.sites, rounds=answer.outlook.auto.rounds
     )
@@ -321,7 +353,9 @@ def _advice(answer: Answer) -> str:
         if cost := replace(answer, outlook=good[0].outlook).egress_cost:
             line += f", and {_dollars(cost)} for bytes"
         return ". On this link, ".join([line, *free[:1]])
-    return free[0] if free else "none; neither another batch nor a faster link would save 5 %"
+    nothing = "neither another batch nor a faster link would"
+    nothing = "a faster link would not" if answer.question.is_fine_tune else nothing
+    return free[0] if free else f"none; {nothing} save 5 %"
 
 
 def _change(change: Change) -> str:
@@ -330,7 +364,8 @@ def _change(change: Change) -> str:
         what = f"a link of {link_rate(change.value / 8)}"
     elif change.kind == "batch":
         what = f"a batch of {format_count(change.value)} tokens"
-    return f"{what}: {_equal(change.outlook)}"
+    found = change.outlook
+    return f"{what}: {_equal(found) if found.loss.high else format_hours(found.auto.hours)}"
 
 
 def _to_fit(question: Question, found: Fit) -> str:
@@ -361,8 +396,9 @@ def _assumed(answer: Answer) -> Mapping[str, str]:
     line = link_rate(request.network.slowest_bytes_per_s / request.payload_share)
     steps = f"{found.exchange_steps:,.0f}" if found.exchange_steps >= 10 else None
     doing, settings = describe(found.auto.settings, found.auto.fragments)
+    outages = "outages, which one site alone is spared" if answer.question.faults else "no outages"
     method = (
-        f"Auto, and no outages (--methods, --mtbf). At {line} an exchange takes "
+        f"Auto, and {outages} (--methods, --mtbf). At {line} an exchange takes "
         f"{steps or f'{found.exchange_steps:.1f}'} steps, and the sites compute for "
         f"{100 * found.auto.compute_utilization:.0f} % of the time. They {doing} ({settings})"
     )
@@ -375,20 +411,8 @@ def _assumed(answer: Answer) -> Mapping[str, str]:
     return assumed
 
 
-def _span(*hours: float) -> str:
-    """Formats a duration, or a range of two, with two or three digits."""
-    unit, each = ("s", 3600) if hours[-1] < 0.02 else ("min", 60) if hours[-1] < 1 else ("h", 1)
-    numbers = [f"{one * each:,.{0 if one * each >= 9.95 else 1}f}" for one in hours]
-    days = f" ({_range(f'{hours[0] / 24:,.0f}', f'{hours[-1] / 24:,.0f}')} days)"
-    return f"{_range(numbers[0], numbers[-1])} {unit}" + days * (hours[0] >= 240)
-
-
 def _dollars(cost: float) -> str:
     return f"${cost:,.{0 if cost >= 10 else 2}f}"
-
-
-def _range(low: str, high: str) -> str:
-    return low if low == high else f"{low} to {high}"
 
 
 def _listed(items: list[str]) -> str:

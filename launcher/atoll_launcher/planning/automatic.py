@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
+
+import numpy as np
 
 from atoll.control.progress.settings import Settings
-from atoll.methods.auto import forecast, recipe
+from atoll.methods.auto import forecast, policy
+from atoll.methods.auto import recipe as rules
+from atoll.methods.planning.goodput import AUTO, FailureModel, goodput
 from atoll.methods.planning.job import Job, MethodChoice
 from atoll.methods.planning.node import Fit, Node, Step, auto_choice, fit
 from atoll.methods.planning.shape import Shape
 from atoll.methods.planning.traffic import Wires
+from atoll_launcher.planning.timed_recipe import TimedRecipe
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AutoPrediction:
-    """`settings` are those in the middle of the run, and `sent_bytes` an island's in all of it."""
+    """`settings` are those in the middle of the run, and `sent_bytes` an island's in all of it.
+    `step_s` is the fastest island's step, and `spent_s` says what takes the `hours`."""
 
     settings: Settings
     fragments: int
@@ -22,50 +30,86 @@ class AutoPrediction:
     compute_utilization: float
     hours: float
     sent_bytes: float
+    step_s: float
+    spent_s: dict[str, float]
 
 
-def predict_auto(job: Job, wires: Wires, bus_s: float = 0.0) -> AutoPrediction:
+def predict_auto(
+    job: Job,
+    wires: Wires,
+    bus_s: float = 0.0,
+    *,
+    recipe: TimedRecipe | None = None,
+    faults: FailureModel | None = None,
+) -> AutoPrediction:
     """Predicts the whole run. Slow islands take fewer steps, and the others make up for them.
-    `bus_s` is that of a `Fit`. It lengthens an exchange, and the steps beside it."""
+
+    `bus_s` is that of a `Fit`. It lengthens an exchange, and the steps beside it. The islands
+    divide a `recipe`'s batch, so all take every step, and slow ones get smaller shares.
+    """
     network = wires.network
-    step_s = float(network.step_s.min())
+    step_s = equal_s = float(network.step_s.min())
     steps = job.steps / float((step_s / network.step_s).mean())
-    fragments = recipe.fragments_for(job.params)
-    for codec in (recipe.FINE, recipe.COARSE):
+    if recipe is not None:
+        speeds, steps = recipe.speeds(network.step_s), job.steps
+        step_s = equal_s = recipe.equal_step_s(speeds)
+        if speeds.max() > policy._SLOWER * speeds.min():
+            step_s = min(equal_s, recipe.balanced_step_s(speeds))
+    fragments = (recipe.fragments if recipe else 0) or rules.fragments_for(job.params)
+    for codec in (rules.FINE, rules.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
         cost = float(traffic.busy_s + fragments * traffic.latency_s + bus_s) / step_s
-        run = recipe.Situation(
+        run = rules.Situation(
             islands=network.islands,
             step=0,
             total_steps=steps,
             exchange_steps=cost,
             largest=1 / fragments,
         )
-        if recipe.affords_every_step(run):
+        if rules.affords_every_step(run):
             break
     stretches = [*forecast.stretches(run, {"codec": codec})]
     rounds = sum(count for _, count in stretches)
-    working = max(forecast.working_s(stretches, fragments), rounds * bus_s) / step_s
-    waiting = (forecast.waited_steps(stretches, cost, fragments) + working) / steps
+    settings = rules.choose(replace(run, step=int(steps / 2)), {"codec": codec})
+    waited = forecast.waited_steps(stretches, cost, fragments)
+    round_s = max(bus_s, recipe.round_s if recipe else 0.0)
+    working_s = max(forecast.working_s(stretches, fragments), rounds * round_s)
+    spent_s = {"steps": steps * step_s, "exchanges": waited * step_s + working_s}
+    if recipe is not None:
+        spent_s["steps"] += _unbalanced_steps(stretches, steps) * (equal_s - step_s)
+        spent_s["exchanges"] += recipe.stops(job.steps) * cost * step_s
+        spent_s["evaluations and saves"] = recipe.paused_s(job.steps, speeds, network.latency_s)
+        spent_s["start and exit"] = recipe.start_s + recipe.end_s
+    if faults is not None:
+        kept = goodput(AUTO, np.array([step_s]), faults, every=settings["sync_every"], wait_s=0.0)
+        spent_s["outages"] = spent_s["steps"] * (1 / max(1e-6, kept.goodput) - 1)
     return AutoPrediction(
-        settings=recipe.choose(replace(run, step=int(steps / 2)), {"codec": codec}),
+        settings=settings,
         fragments=fragments,
         rounds=rounds,
-        compute_utilization=1 / (1 + waiting),
-        hours=steps * step_s * (1 + waiting) / 3600,
+        compute_utilization=spent_s["steps"] / (spent_s["steps"] + spent_s["exchanges"]),
+        hours=sum(spent_s.values()) / 3600,
         sent_bytes=rounds * traffic.sent_bytes,
+        step_s=step_s,
+        spent_s=spent_s,
     )
 
 
-def exchange_steps(job: Job, wires: Wires) -> float:
-    """Returns the fastest island's steps during an exchange of the whole model in two bits."""
-    choice = MethodChoice(method="diloco", every=1, codec=recipe.COARSE, plan="direct")
-    return float(wires.traffic(choice, job.params).seconds / wires.network.step_s.min())
+def _unbalanced_steps(stretches: Sequence[forecast.Stretch], steps: float) -> float:
+    """Returns the steps before `Auto` has noticed that an island is slow."""
+    lengths = (chosen["sync_every"] for chosen, count in stretches for _ in range(count))
+    return float(min(steps, sum(islice(lengths, policy._FIRST_ROUNDS + policy._HISTORY))))
+
+
+def exchange_s(job: Job, wires: Wires) -> float:
+    """Returns the time of an exchange of the whole model in two bits."""
+    choice = MethodChoice(method="diloco", every=1, codec=rules.COARSE, plan="direct")
+    return float(wires.traffic(choice, job.params).seconds)
 
 
 def auto_fit(shape: Shape, node: Node, step: Step) -> Fit:
     """Predicts the memory of an island that trains with `Auto`."""
     job = Job(params=shape.params, layers=shape.layers, outside_params=shape.outside_params)
-    fragments = recipe.fragments_for(round(step.trained_share * shape.params))
+    fragments = rules.fragments_for(round(step.trained_share * shape.params))
     return fit(job, auto_choice(fragments), node, step)

@@ -62,7 +62,7 @@ from atoll.system.options import PLANS
     "--rehearsal",
     type=Path,
     metavar="FILE",
-    help="Take the model's size, its batch and the step's time from `atoll rehearse --json`.",
+    help="Take the run and its times from `atoll rehearse --json`.",
 )
 @click.option("--trained", metavar="N", help="Parameters that are not frozen, as with LoRA: 40M.")
 @click.option("--lora", type=int, metavar="RANK", help="Train a LoRA on all linear layers: 16.")

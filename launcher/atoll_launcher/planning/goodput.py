@@ -83,6 +83,8 @@ def show(
     if question is not None:
         network = replace(question.request.network, step_s=request.step_s)
         question = replace(question, request=replace(question.request, network=network))
+        if options["mtbf"] is not None:
+            question = replace(question, faults=request.faults[0])
         answer = answers.answer_of(question, Wires(network))
     if as_json:
         first = {} if answer is None else {"answer": answers.as_object(answer)}

@@ -57,7 +57,8 @@ def run(given: Mapping[str, Any], words: Sequence[str], *, as_json: bool) -> Non
         elif options["model"] is not None:
             options = _with_shape(options, shape_of(options))
         is_auto = not (is_in_steps or _given(options, (*_OF_METHODS, "start")))
-        if not is_auto or options["mtbf"] is not None:
+        is_timed = asked and asked.recipe and "," not in (options["mtbf"] or "")
+        if not is_auto or (options["mtbf"] is not None and not is_timed):
             _refuse(options, ("trial",), "--mtbf or another method's options; leave one out")
             asked = None
         return goodput.show(options, asked, is_auto=is_auto, as_json=as_json)

@@ -11,7 +11,7 @@ import numpy as np
 from atoll.methods.planning.loss_cost import LossCost, tokens_for_batch, tokens_for_loss
 from atoll.methods.planning.network import Network
 from atoll.methods.planning.traffic import Wires
-from atoll_launcher.planning.automatic import AutoPrediction, auto_fit, exchange_steps, predict_auto
+from atoll_launcher.planning.automatic import AutoPrediction, auto_fit, exchange_s, predict_auto
 from atoll_launcher.planning.question import Question
 
 WORTH = 1.1
@@ -66,6 +66,8 @@ class Change:
 def lone_hours(question: Question) -> float:
     """Returns the hours that the fastest site alone needs for all steps of all sites."""
     job, network = question.request.job, question.request.network
+    if (recipe := question.recipe) is not None:
+        return recipe.alone_s(job.steps, float(recipe.speeds(network.step_s).max())) / 3600
     return job.steps * network.islands * float(network.step_s.min()) / 3600
 
 
@@ -74,16 +76,16 @@ def outlook_of(question: Question, wires: Wires, scale: float = 1.0) -> Outlook:
     job = question.request.job
     job = replace(job, steps=max(1, round(job.steps / scale)))
     factor = 1.0
-    if question.batch and question.lone_batch and question.tokens:
+    if question.batch and question.lone_batch and question.tokens and not question.is_fine_tune:
         batch = max(question.batch * scale, question.lone_batch)
         factor = tokens_for_batch(batch, instead_of=question.lone_batch, tokens=question.tokens)
     site = question.site if question.site and question.site.node.gpu_bytes else None
     bus_s = 0.0 if site is None else auto_fit(question.shape, site.node, question.step).bus_s
-    auto, steps = predict_auto(job, wires, bus_s), exchange_steps(job, wires)
+    auto = predict_auto(job, wires, bus_s, recipe=question.recipe, faults=question.faults)
     loss = question.loss_cost(wires.network.islands, auto.rounds)
     return Outlook(
         auto=auto,
-        exchange_steps=steps,
+        exchange_steps=exchange_s(job, wires) / auto.step_s,
         loss=loss,
         batch_factor=factor,
         flatness=question.flatness,
@@ -104,7 +106,7 @@ def _hours(change: Change) -> float:
 
 
 def _batches(question: Question, wires: Wires) -> Iterator[Change]:
-    if question.batch is None or question.lone_batch is None:
+    if question.batch is None or question.lone_batch is None or question.is_fine_tune:
         return
     network = wires.network
     gpus = network.islands * (question.site.node.gpus if question.site else 1)
@@ -134,7 +136,8 @@ def _fewer_sites(question: Question) -> Iterator[Change]:
             wires, share = Wires(_best_connected(network, count)), count / network.islands
             longer = wires.with_steps(wires.network.step_s / share)
             yield Change(kind="sites", value=count, outlook=outlook_of(question, longer))
-            if (question.batch or 0) * share >= (question.lone_batch or math.inf):
+            is_large = (question.batch or 0) * share >= (question.lone_batch or math.inf)
+            if is_large and not question.is_fine_tune:
                 yield Change(kind="sites", value=count, outlook=outlook_of(question, wires, share))
 
 

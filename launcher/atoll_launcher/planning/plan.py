@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 
 from atoll.methods.auto.decisions import describe
 from atoll.methods.planning.job import accelerator_bytes_per_param
@@ -53,6 +53,10 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> None:
     if not (as_json or parts.methods):
         print(answers.as_text(answer))
         return
+    # Only the law for pretraining ranks the methods, and only Auto's prediction takes a recipe.
+    plain = replace(question, is_fine_tune=False, recipe=None)
+    is_plain = not (question.is_fine_tune or question.recipe)
+    ranked = answer if is_plain else answers.answer_of(plain, wires)
     predictions = {method: predict(job, one, wires) for method, one in request.choices.items()}
     best, why = recommended(predictions, request.target)
     overlap = enough_overlap(job, request.choices["streaming"], wires, request.target)
@@ -66,15 +70,15 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> None:
         device: job.params * accelerator_bytes_per_param(choice, job, outer_device=device == "cuda")
         for device in ("cpu", "cuda")
     }
-    auto = answer.outlook.auto
+    auto = ranked.outlook.auto
     costs = {
         method: method_cost(
-            method, answer.question.loss_cost(answer.sites, max(1, job.steps / one.every))
+            method, ranked.question.loss_cost(ranked.sites, max(1, job.steps / one.every))
         )
         for method, one in request.choices.items()
-    } | {"auto": answer.outlook.loss.best}
+    } | {"auto": ranked.outlook.loss.best}
     hours = {method: one.hours for method, one in predictions.items()} | {"auto": auto.hours}
-    factor = answer.outlook.batch_factor
+    factor = ranked.outlook.batch_factor
     equal = {
         name: hours[name] * factor * tokens_for_loss(cost, question.flatness)
         for name, cost in costs.items()
@@ -125,7 +129,7 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> None:
         f"{100 * auto.compute_utilization:.1f} % computing, "
         f"{_digits(auto.hours, 4)} hours, {scaled_bytes(auto.sent_bytes)} sent in all\n"
     )
-    _print_ranking({_ALONE: 0.0, **costs}, {_ALONE: answer.lone_hours, **equal})
+    _print_ranking({_ALONE: 0.0, **costs}, {_ALONE: ranked.lone_hours, **equal})
     for caution in cautions:
         warn(caution)
 

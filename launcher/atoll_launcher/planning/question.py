@@ -10,6 +10,7 @@ from typing import Any
 
 from atoll.control.monitoring.phrases import plural
 from atoll.errors import MisuseError
+from atoll.methods.planning.goodput import FailureModel
 from atoll.methods.planning.loss_cost import (
     TOKENS_PER_PARAM,
     LossCost,
@@ -33,6 +34,7 @@ from atoll_launcher.planning.node import (
 )
 from atoll_launcher.planning.rehearsal import MeasuredStep, read_step
 from atoll_launcher.planning.request import PlanRequest, parse_request
+from atoll_launcher.planning.timed_recipe import TimedRecipe
 from atoll_launcher.units import (
     ASSUMED_RTT,
     MAX_COUNT,
@@ -47,6 +49,8 @@ EGRESS = 0.09
 _FEWEST_STEPS = 10
 _STEP_TOKENS = (256, 1 << 24)
 _IN_TOKENS = ("tokens", "batch", "gpus")
+_OTHER_RUN = (*_IN_TOKENS, "model", "params", "trained", "lora", "mfu")
+"""With any of these, a rehearsal's step is scaled to a run that it has not timed."""
 _MOST_YEARS = 30
 _YEAR_S = 365 * 86_400
 
@@ -63,6 +67,9 @@ class Question:
         assumed: A sentence for each topic, on what was given and what was derived.
         trial_results: The two results that the user has given of the trial, and `trial` what they
             mean for this question.
+        is_fine_tune: Whether the laws of pretraining are left out, so that only the time counts.
+        recipe: The run as a rehearsal has timed it, if the sites take just that.
+        caveat: Says why they do not.
     """
 
     request: PlanRequest
@@ -75,9 +82,15 @@ class Question:
     assumed: Mapping[str, str]
     trial_results: tuple[str, str] | None = None
     trial: Trial | None = None
+    is_fine_tune: bool = False
+    recipe: TimedRecipe | None = None
+    caveat: str = ""
+    faults: FailureModel | None = None
 
     def loss_cost(self, islands: int, rounds: float) -> LossCost:
         """Returns what `Auto` costs this run in so many rounds."""
+        if self.is_fine_tune:
+            return LossCost(low=0.0, best=0.0, high=0.0)
         return auto_cost(islands=islands, rounds=rounds, flatness=self.flatness, trial=self.trial)
 
     @property
@@ -87,6 +100,11 @@ class Question:
     @property
     def tokens(self) -> float | None:
         return self.batch and self.batch * self.request.job.steps
+
+
+def counts_as_fine_tune(params: float, trained: float, tokens: float) -> bool:
+    """No pretraining freezes most weights, or has fewer tokens than parameters."""
+    return trained < params / 2 or 0 < tokens < params
 
 
 def in_steps(options: Mapping[str, Any]) -> Question:
@@ -108,7 +126,19 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
     Raises MisuseError, with a question if a value is missing or absurd.
     """
     measured = None if options["rehearsal"] is None else read_step(options["rehearsal"])
+    caveat = ""
     if measured is not None:
+        if options["step_s"] is not None:
+            raise MisuseError("--step-s and --rehearsal both give the step; leave one out")
+        if measured.recipe and all(options[name] is None for name in _OTHER_RUN):
+            options = _with_network(options, None)
+            sites = options["islands"] or from_file(options["links"], 1.0).islands
+            if sites <= measured.parts:
+                return _of_recipe(options, measured, measured.recipe, sites)
+            caveat = (
+                f"The batch cannot be divided among more than {measured.parts:,} sites, so it "
+                "grows, and the run has fewer steps than its recipe."
+            )
         options = _with_measured(options, measured)
     shape = shape_of(options)
     if measured and not measured.tokens and not any(options[name] for name in _IN_TOKENS):
@@ -166,6 +196,8 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
         lone_batch=lone_batch,
         egress=_egress(options),
         trial_results=options["trial"],
+        is_fine_tune=counts_as_fine_tune(shape.params, trained, tokens) and not options["trial"],
+        caveat=caveat,
         assumed={
             **_question(options),
             "model": _describe_model(shape, step),
@@ -178,15 +210,37 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
     return question, same
 
 
+def _of_recipe(
+    options: Mapping[str, Any], measured: MeasuredStep, recipe: TimedRecipe, sites: int
+) -> tuple[Question, dict[str, Any]]:
+    """Returns what `derive` does, for sites that take the rehearsed run."""
+    steps, trained = _count(options, "steps") or recipe.steps, max(1, measured.trained_params)
+    sizes = {"params": str(trained), "layers": max(1, min(measured.layers, trained))}
+    same = {**options, **sizes, "steps": str(steps), "step_s": max(1e-6, recipe.whole_s / sites)}
+    times = zip(recipe.samples[::-1], recipe.step_s[::-1], strict=True)
+    assumed = {
+        **_question(options),
+        "run": f"{steps:,} steps (--steps) that train {format_count(trained)} parameters",
+        "speed": "sites like the rehearsal's machine (--speeds, --gpus), where a step takes "
+        + ", ".join(f"{step_s:.3g} s for {samples:g} samples" for samples, step_s in times),
+        **_line(options),
+    }
+    is_fine_tune = counts_as_fine_tune(measured.params, trained, measured.tokens * steps)
+    question = replace(
+        in_steps(same), assumed=assumed, recipe=recipe, batch=measured.tokens or None
+    )
+    return replace(question, is_fine_tune=is_fine_tune and not options["trial"]), same
+
+
 def _with_measured(options: Mapping[str, Any], measured: MeasuredStep) -> Mapping[str, Any]:
     """Takes from a rehearsal what the options leave open."""
-    if options["step_s"] is not None:
-        raise MisuseError("--step-s and --rehearsal both give the step; leave one out")
     known: dict[str, Any] = {}
     if options["model"] is None and options["params"] is None and measured.params:
         known = {"params": str(measured.params), "layers": measured.layers or None}
         if options["lora"] is None:
             known["trained"] = str(measured.trained_params or measured.params)
+    if measured.recipe and measured.tokens and options["steps"] is None:
+        known["tokens"] = str(measured.recipe.steps * measured.tokens)
     if not measured.tokens and (measured.gpus or options["gpus"] is None):
         known["step_s"] = measured.seconds
     return {**options, **{name: x for name, x in known.items() if options[name] is None}}

@@ -1,20 +1,22 @@
-"""Reads the step that `atoll rehearse --json` has measured."""
+"""Reads the step and the recipe that `atoll rehearse --json` has measured."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
 from atoll.errors import MisuseError
 from atoll_launcher.planning.model import read_json
+from atoll_launcher.planning.timed_recipe import TimedRecipe
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredStep:
     """One optimizer step of a script, on `gpus` devices named `gpu`, or on CPUs. A size that the
     report lacks is 0. So many sites can divide its batch as it has `parts`, and with none each has
-    the whole batch."""
+    the whole batch. Reports up to release 0.7 have no `recipe`."""
 
     seconds: float
     tokens: int
@@ -25,6 +27,7 @@ class MeasuredStep:
     gpus: int
     gpu: str
     gpu_bytes: int
+    recipe: TimedRecipe | None = None
 
     def growth(self, sites: int) -> float:
         """Returns how many times the script's batch a job of so many sites has."""
@@ -34,14 +37,15 @@ class MeasuredStep:
 def read_step(path: Path) -> MeasuredStep:
     """Returns the step in a report. Raises MisuseError."""
     try:
-        step = read_json(path).get("step")
-        if not isinstance(step, dict) or not _number(step, "seconds") >= 1e-6:
+        step, recipe = map(read_json(path).get, ("step", "recipe"))
+        if not isinstance(step, dict) or not _number("seconds", step.get("seconds")) >= 1e-6:
             raise MisuseError("it has no measured step, so the script did not train")
         sizes = ("tokens", "params", "trained_params", "layers", "parts", "gpus", "gpu_bytes")
         return MeasuredStep(
-            seconds=_number(step, "seconds"),
+            seconds=float(step["seconds"]),
+            recipe=_recipe(recipe) if isinstance(recipe, dict) else None,
             gpu=str(step.get("gpu") or ""),
-            **{name: round(_number(step, name)) for name in sizes},
+            **{name: round(_number(name, step.get(name))) for name in sizes},
         )
     except MisuseError as error:
         raise MisuseError(
@@ -49,8 +53,23 @@ def read_step(path: Path) -> MeasuredStep:
         ) from None
 
 
-def _number(step: dict[str, Any], key: str) -> float:
-    value = step.get(key) or 0
+def _recipe(given: dict[str, Any]) -> TimedRecipe:
+    values: dict[str, Any] = {}
+    for field in fields(TimedRecipe):
+        name, value = field.name, given.get(field.name)
+        if name in ("samples", "step_s"):
+            values[name] = tuple(_number(name, x) for x in (value if type(value) is list else [0]))
+        elif number := _number(name, value):
+            values[name] = number if name.endswith("_s") else math.ceil(number)
+    samples, step_s = values["samples"], values["step_s"]
+    is_timed = len(samples) == len(step_s) > 0 and min(*samples, *step_s) >= 1e-6
+    if not (is_timed and "steps" in values and [*samples] == sorted(samples)):
+        raise MisuseError("its recipe lacks the steps or their times")
+    return TimedRecipe(**values)
+
+
+def _number(key: str, value: Any) -> float:
+    value = value or 0
     if type(value) not in (int, float) or not 0 <= value <= 1e13:
-        raise MisuseError(f"its step has {key} {value!r:.40}")
+        raise MisuseError(f"it has {key} {value!r:.40}")
     return float(value)

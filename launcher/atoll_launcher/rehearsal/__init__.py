@@ -2,7 +2,7 @@
 
     command -> conductor -> take (one `atoll run`) -> inside/ (in the script's processes)
                    |
-               evidence -> checks (pure) -> report
+               evidence -> checks and forecast (pure) -> report
 
 Everything happens in a `scratch` folder, on a `mirror` of the user's files.
 """

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import click
 
-from atoll.system.rates import LOWEST_MAX_BITS_PER_S, parse_rate
+from atoll.system.rates import LOWEST_MAX_BITS_PER_S
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.inside.tools import is_tool
 from atoll_launcher.islands.resuming.runs import make_log_dir
@@ -34,10 +33,10 @@ _LEAST_S = 10.0
 )
 @click.option(
     "--link",
-    metavar="RATE",
+    metavar="RATE[,RTT]",
     default="1gbit",
     show_default=True,
-    help="Bandwidth between the islands, such as 200mbit.",
+    help="Bandwidth between the islands, and the forecast's round trip: 200mbit,80ms.",
 )
 @click.option(
     "--nproc-per-node",
@@ -54,6 +53,7 @@ _LEAST_S = 10.0
     help="Size of the model that is pretrained if no SCRIPT is given.  [default: one that suits "
     "the machine]",
 )
+@click.option("--method-options", metavar="NAME=VALUE[,...]", help="As for atoll run.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, which atoll plan can read.")
 @click.option("--report", type=Path, metavar="FILE", help="Write a report for a bug to FILE.")
 @click.option("--log-dir", type=Path, metavar="DIR", help="Keep the logs and events in DIR.")
@@ -64,6 +64,7 @@ def rehearse(
     link: str,
     processes: int | None,
     size: str | None,
+    method_options: str | None,
     as_json: bool,
     report: Path | None,
     log_dir: Path | None,
@@ -72,6 +73,7 @@ def rehearse(
 ) -> int:
     """Try SCRIPT alone and as two islands, through a kill, an outage, a resume and an export.
 
+    It ends with a forecast of how much sooner two and four sites would be.
     It works on a copy of this folder, and leaves nothing behind. Without SCRIPT it tries the
     built-in examples/pretrain.py, which takes its ARGS after --.
     """
@@ -89,7 +91,7 @@ def rehearse(
     if module and script is None:
         raise click.UsageError("-m needs the name of a module")
     preflight.check_environment(os.environ)
-    time_s, rate = _parse_time(time_), _parse_link(link)
+    time_s, (rate, rtt_s) = _parse_time(time_), _parse_link(link)
     _check_outputs(report, log_dir)
     gpus = len(accelerators(os.environ).seen)
     request = Request(
@@ -97,8 +99,10 @@ def rehearse(
         arguments=words[script is not None :],
         is_module=module,
         size=size,
+        method_options=method_options,
         time_s=time_s,
         rate_bytes_per_s=rate,
+        rtt_s=rtt_s,
         gpus=gpus,
         processes=processes or usual_processes(gpus, script),
     )
@@ -112,16 +116,12 @@ def _parse_time(text: str) -> float:
     return time_s
 
 
-def _parse_link(text: str) -> float:
-    """Also takes the line as `atoll plan` does, with a round trip."""
-    if "," in text:
-        rate = min(parse_line("--link", text)[:2])
-        print("atoll: a rehearsal caps the bandwidth, and adds no round trip", file=sys.stderr)
-    else:
-        rate = parse_rate("--link", text)
-    if 8 * rate < LOWEST_MAX_BITS_PER_S:
+def _parse_link(text: str) -> tuple[float, float]:
+    """Returns the bandwidth and the round trip, as `atoll plan` reads them."""
+    up, down, rtt_s = parse_line("--link", text)
+    if 8 * min(up, down) < LOWEST_MAX_BITS_PER_S:
         raise LauncherError(f"--link {text} leaves no room for heartbeats; give 100kbit or more")
-    return rate
+    return min(up, down), rtt_s
 
 
 def _check_outputs(report: Path | None, log_dir: Path | None) -> None:

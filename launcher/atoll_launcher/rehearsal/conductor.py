@@ -1,6 +1,6 @@
 """Leads a script through the scenes of a rehearsal, within its time, and gathers the evidence.
 
-    alone | islands, kill, cut, stop | resume | export | same          (| begins another process)
+    alone | shares | islands, kill, cut, stop | resume | export | same    (| begins another process)
 
 A scene waits for events. It ends early if the script crashes, hangs or ends, or if the scenes
 after it need the remaining time.
@@ -47,6 +47,8 @@ from atoll_launcher.watch.observer import fetch_status
 
 _AFTER_LOOP_S = 10.0
 """A stopped job would wait for the code after its loop for as long as that takes."""
+_EVALUATION_S = 15.0
+"""The rest of a longer evaluation is computed from its batches so far."""
 _POLL_S = 0.1
 _ENOUGH_STEPS = 5000
 _CLEAN_UP_S = 2.0
@@ -109,6 +111,10 @@ class Conductor:
         ranks = {one["rank"] for one in evidence.alone.of("step")}
         evidence.processes = max(evidence.processes, len(ranks))
         self._request = replace(self._request, processes=evidence.processes)
+        if evidence.is_compared and evidence.alone.last("step").get("parts", 0) > 1:
+            with self._taking("shares", "shares", evidence.timed):
+                self._play("shares", self._shares)
+            evidence.timing = evidence.scenes.pop("shares")
         if shutil.disk_usage(self._scratch).free < _DISK_BYTES * self._script.trained_params:
             evidence.has_own_state, self._env["ATOLL_CHECKPOINT_OWN"] = False, "0"
         self._patience_s = self._script.patience_s(evidence.time_s, evidence.rate_bytes_per_s)
@@ -167,6 +173,23 @@ class Conductor:
         self._wait(lambda: take.code is not None or has_shown_enough(), self._end_s)
         self._script = look()
         scene.facts["has_ended"] = take.code is not None
+
+    def _shares(self, scene: Scene) -> None:
+        take, seen, script = self._take, self._take.seen, self._script
+        steps = script.timed_steps(self._request.time_s)
+        until_s = scene.began_s + timing.SHARES_SHARE * self._request.time_s
+        if scene.began_s + script.start_s + steps * script.step_s / 2 > until_s:
+            raise _SceneOver(Trouble(why=Why.TIME))
+        take.places.timed_steps.write_text(str(steps))
+        self._patience_s = math.inf
+        self._launch("--islands", "1", "--max-restarts", "0", "--launchers", str(len(ISLANDS)))
+
+        def is_evaluation_long() -> bool:
+            last, is_timed = seen.last("evaluated"), len(seen.steps()) >= steps
+            left = last.get("total", 0) - last.get("batches", 0)
+            return is_timed and 0 < left < last["total"] - 2 and last["seconds"] > _EVALUATION_S
+
+        self._wait(lambda: take.code is not None or is_evaluation_long(), until_s)
 
     def _islands(self, scene: Scene) -> None:
         take, seen, script = self._take, self._take.seen, self._script
@@ -299,6 +322,7 @@ class Conductor:
         if is_program(request.script) and not (request.is_module or path.exists()):
             script = [request.script]
         arguments = map(mirror.of_argument, request.arguments)
+        options += ("--method-options", request.method_options) if request.method_options else ()
         self._take.run([*options, *request.layout, *script, *arguments])
 
     @contextlib.contextmanager
@@ -404,8 +428,8 @@ class Conductor:
         """Plays a scene. Returns whether the job can go on to the next one."""
         self._acted_s = time.time()
         scene = self._evidence.scenes[name] = Scene(began_s=self._acted_s)
-        self._on_scene(name)
         try:
+            self._on_scene(name)
             play(scene)
         except _SceneOver as over:
             scene.trouble = over.trouble

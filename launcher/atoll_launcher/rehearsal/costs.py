@@ -29,7 +29,7 @@ _LEAK_BYTES = 48 << 20
 
 def measured_step(evidence: Evidence) -> dict[str, Any] | None:
     """Returns the step of the script alone, as `atoll plan --rehearsal` reads it."""
-    steps, model = _timed(evidence.alone.steps()), evidence.model
+    steps, model = timed(evidence.alone.steps()), evidence.model
     if not steps:
         return None
     is_replica = model["method"] == "replicas"  # Its call includes the optimizer's step.
@@ -51,7 +51,7 @@ def check_step(evidence: Evidence) -> Check:
     name, alone, scene = "step", measured_step(evidence), evidence.scenes.get("islands")
     if alone is None or scene is None or scene.trouble:
         return left_open(name, why_missing(evidence))
-    each = [_timed(evidence.together.steps(island)) for island in ISLANDS]
+    each = [timed(evidence.together.steps(island)) for island in ISLANDS]
     each = [[one for one in steps if one["time"] <= scene.ended_s] for steps in each]
     if not all(each):
         return left_open(name, "the islands have taken too few steps", "give more --time")
@@ -167,5 +167,5 @@ def _leak(evidence: Evidence) -> str:
     return ""
 
 
-def _timed(steps: Sequence[Record]) -> list[Record]:
+def timed(steps: Sequence[Record]) -> list[Record]:
     return [one for one in steps[UNTIMED_STEPS:] if not math.isnan(one["script_s"])]

@@ -16,6 +16,7 @@ Record = Mapping[str, Any]
 ISLANDS = ("island-0", "island-1")
 STEADY, STRUCK = ISLANDS
 """The faults strike the younger island, which a coordinator also expels if only a link breaks."""
+_PROGRESS = {"step", "evaluated", "entering", "model", "weights", "checkpoint", "restored"}
 
 
 class Why(enum.StrEnum):
@@ -63,7 +64,7 @@ class Seen:
         if record["kind"] == "step" and not record["rank"]:
             self._steps.setdefault(record["island"], []).append(record)
         self.by_kind.setdefault(record["kind"], []).append(record)
-        if record["kind"] in ("step", "entering", "model", "weights", "checkpoint", "restored"):
+        if record["kind"] in _PROGRESS:
             self.last_s = max(self.last_s, record["time"])
 
     def of(self, kind: str, after_s: float = 0.0, **fields: object) -> list[Record]:
@@ -103,6 +104,8 @@ class Evidence:
     rate_bytes_per_s: float
     host_bytes: float
     """The memory of this machine."""
+    rtt_s: float = 0.0
+    """The round trip that the forecast assumes."""
     processes: int = 1
     """Of each island."""
     gpus: int = 0
@@ -110,6 +113,9 @@ class Evidence:
     machine: list[Check] = field(default_factory=list)
     scenes: dict[str, Scene] = field(default_factory=dict)
     alone: Seen = field(default_factory=Seen)
+    timed: Seen = field(default_factory=Seen)
+    timing: Scene | None = None
+    """One island on shares of its batch. No check depends on it, so it is not among `scenes`."""
     together: Seen = field(default_factory=Seen)
     resumed: Seen = field(default_factory=Seen)
     is_compared: bool = True

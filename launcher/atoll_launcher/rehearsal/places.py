@@ -30,6 +30,8 @@ class Places:
         """Once it exists, processes record their weights at each checkpoint."""
         self.comparison = folder / "comparison.json"
         """If it exists, it has the plan of `inside.comparing`, as JSON."""
+        self.timed_steps = folder / "timed-steps"
+        """If it exists, it has the number of steps in which `inside.shares` varies the batch."""
 
     def pace(self, island: str) -> Path:
         return self.folder / f"{island}.pace"

@@ -30,6 +30,7 @@ from atoll_launcher.shipped import shipped
 
 _DOING = {
     "alone": "running the script alone",
+    "shares": "timing shares of its batch",
     "islands": "running it as two islands",
     "kill": f"killing {STRUCK}",
     "cut": f"cutting the link of {STRUCK}",
@@ -44,7 +45,7 @@ _CODES = {
     Result.INCOMPLETE: exit_codes.REHEARSAL_INCOMPLETE,
 }
 _GPUS_SHARE = 0.15
-_JOBS = ("alone", "islands", "calm", "killed", "again")
+_JOBS = ("alone", "shares", "islands", "calm", "killed", "again")
 
 
 def rehearse(request: Request, *, as_json: bool, bug: Path | None, keep: Path | None) -> int:
@@ -53,6 +54,7 @@ def rehearse(request: Request, *, as_json: bool, bug: Path | None, keep: Path | 
     evidence = Evidence(
         time_s=request.time_s,
         rate_bytes_per_s=request.rate_bytes_per_s,
+        rtt_s=request.rtt_s,
         host_bytes=memory_bytes()[0],
         processes=request.processes,
         gpus=request.gpus,

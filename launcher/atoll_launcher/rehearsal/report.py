@@ -15,6 +15,7 @@ from atoll.control.monitoring.phrases import plural, span
 from atoll.system.machine import usable_cores
 from atoll_launcher.rehearsal import costs, losses, results, sameness, scenes
 from atoll_launcher.rehearsal.evidence import Evidence
+from atoll_launcher.rehearsal.forecast import Forecast, forecast_of
 from atoll_launcher.rehearsal.lines import Check, Level
 from atoll_launcher.watch.plain import printable
 
@@ -58,6 +59,7 @@ class Report:
     checks: Sequence[Check]
     took_s: float
     evidence: Evidence
+    forecast: Forecast | None
     logs: dict[str, list[str]]
 
     @staticmethod
@@ -78,20 +80,31 @@ class Report:
             for take in ("alone", "together", "resumed")
             for name, tail in getattr(evidence, take).tails.items()
         }
-        command = [*map(clean, command)]
-        return Report(command=command, checks=checks, took_s=took_s, evidence=evidence, logs=logs)
+        forecast = forecast_of(evidence)
+        return Report(
+            command=[*map(clean, command)],
+            checks=checks,
+            took_s=took_s,
+            evidence=evidence,
+            forecast=forecast and replace(forecast, verdict=clean(forecast.verdict)),
+            logs=logs,
+        )
 
     @property
     def result(self) -> Result:
         return result_of(self.checks)
 
     def text(self) -> str:
-        """Returns a line for each check, after the traceback of a failure, and then the result."""
+        """Returns a line for each check, after the traceback of a failure. The result follows, and
+        the forecast unless a check has failed."""
         lines = [line for one in self.checks if one.lines for line in (*one.lines, "")]
         for one in self.checks:
             lines.append(f"{_MARKS[one.level]:<5}{one.name:<8} {one.text}")
             lines += [f"{'':14}-> {one.remedy}"] if one.remedy else []
-        return "\n".join([*lines, self.summary()])
+        lines.append(self.summary())
+        if self.forecast is not None and self.result is not Result.FAILED:
+            lines += ["", self.forecast.text()]
+        return "\n".join(lines)
 
     def summary(self) -> str:
         took, skipped = span(self.took_s), self._names(Level.SKIP)
@@ -118,6 +131,7 @@ class Report:
                 for one in self.checks
             ],
             "step": costs.measured_step(evidence),
+            **(self.forecast.json() if self.forecast else {"recipe": None, "forecast": None}),
             "machine": {
                 "system": platform.platform(),
                 "cores": usable_cores(),

@@ -20,8 +20,10 @@ class Request:
     arguments: tuple[str, ...] = ()
     is_module: bool = False
     size: str | None = None
+    method_options: str | None = None
     time_s: float = 300.0
     rate_bytes_per_s: float = 125e6
+    rtt_s: float = 0.0
     gpus: int = 0
     processes: int = 1
 

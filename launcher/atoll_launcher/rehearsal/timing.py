@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +16,10 @@ UNTIMED_STEPS = 2
 """A process's first steps compile and allocate."""
 CUT_S = 14.0
 """An island is expelled after 5 to 12 s of an outage, and then has to come back."""
+SHARES_SHARE = 0.25
+"""The part of the time after which the timing of shares is given up."""
+_TIMED_STEPS = (12, 100)
+"""The fewest are one turn of all shares."""
 _ACTIVE_S = 12.0
 """A short script is slowed so that it trains this long beside islands that join and leave."""
 _MAX_PAUSE_S = 1.0
@@ -59,6 +64,13 @@ class Script:
     def training_s(self, left_s: float) -> float:
         """Returns how long to train alone. Three starts, an export and a cut are still to come."""
         return min(0.12 * left_s, max(3.0, 0.2 * (left_s - 4 * self.start_s - CUT_S)))
+
+    def timed_steps(self, time_s: float) -> int:
+        """Returns the steps in which to time shares, even if all take as long as the whole batch.
+        Two more are needed for an evaluation and the exit."""
+        fewest, most = _TIMED_STEPS
+        steps = max(fewest, min(most, 0.15 * time_s / (self.step_s + 1e-3)))
+        return int(min(steps, (self.steps or math.inf) - 2))
 
     def patience_s(self, time_s: float, rate_bytes_per_s: float = 0.0) -> float:
         """Returns the silence that counts as a hang; with a rate, of islands on such a line."""

@@ -9,16 +9,29 @@ import faulthandler
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from atoll.system.libraries.after_import import AfterImport, around
 from atoll_launcher.rehearsal.inside.recorder import Recorder
+from atoll_launcher.rehearsal.inside.shares import Shares
 from atoll_launcher.rehearsal.inside.writes import Writes
 from atoll_launcher.rehearsal.places import STACK_SIGNAL, Places
 from atoll_launcher.rehearsal.scratch import MARK
+
+_TIMED = {
+    "atoll.data.division": ("", ["divided"]),
+    "atoll.trainers.loop.evaluation": ("Evaluations", ["may_divide"]),
+    "atoll.trainers.huggingface.callback": ("AtollCallback", ["on_step_end", "on_prediction_step"]),
+    "atoll.trainers.lightning.callback": (
+        "AtollCallback",
+        ["on_train_batch_end", "on_validation_batch_end"],
+    ),
+}
+"""The class and the functions of each module that `Shares` wraps, by the same names."""
 
 
 def install() -> None:
@@ -58,13 +71,21 @@ def install() -> None:
         "atoll.methods.method": on_method,
         "atoll.replicas.optimizer": on_replicas,
         "atoll.session.session": on_session,
+        "atoll.trainers.loop.job_loop": partial(_time_with, recorder.shares, "JobLoop", ["paused"]),
         "torch.serialization": lambda module: around(module, "save", writes.saving),
         "safetensors.torch": lambda module: around(module, "save_file", writes.saving),
     }
     if places.comparison.exists():
         hooks |= dict.fromkeys(("atoll.methods.auto.method", "atoll.methods.diloco"), on_auto)
+    if places.timed_steps.exists():
+        hooks |= {name: partial(_time_with, recorder.shares, *at) for name, at in _TIMED.items()}
     sys.meta_path.insert(0, AfterImport(hooks))
     sys.addaudithook(writes.audit)
+
+
+def _time_with(shares: Shares, owner: str, names: Sequence[str], module: Any) -> None:
+    for name in names:
+        around(getattr(module, owner) if owner else module, name, getattr(shares, name))
 
 
 def _confine_settings(recorder: Recorder) -> None:

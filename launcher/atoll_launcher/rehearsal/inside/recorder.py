@@ -17,6 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from atoll_launcher.rehearsal.inside.shares import Shares
 from atoll_launcher.rehearsal.places import PACE, Places
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ class Recorder:
         self._steps = 0
         self._returned_s = math.nan
         self._sampled_s = -math.inf
+        steps = int(places.timed_steps.read_text()) if places.timed_steps.exists() else math.inf
+        self.shares = Shares(steps, places.folder, self.write)
 
     @cached_property
     def comparing(self) -> Comparing:
@@ -73,6 +76,7 @@ class Recorder:
         if self._places.comparison.exists():
             self.write("state", **training.compared(self.comparing, facts["step"]))
         script_s = time.monotonic() - self._returned_s
+        facts["paused_s"] = self.shares.count_step()
         self._steps += 1
         slowed_s = self._wait_for_pace()
         began_s = time.monotonic()
@@ -100,6 +104,7 @@ class Recorder:
             close(*arguments, **options)
         if training is not None and training.pid == os.getpid():
             self.write("memory", **_host_memory(), device_bytes=training.device_peak())
+            self.write("closed")
 
     def _sample(self, training: Training) -> None:
         self.write("memory", steps=self._steps, **_host_memory(), **training.sample())

@@ -19,6 +19,7 @@ from atoll.model.tensors import is_wrapper, local_of, parameters_of, plain_name,
 from atoll.model.weights.finding import weights_of
 from atoll.model.weights.plain import OUTSIDE
 from atoll.storage.checkpoint.pieces import is_piece, whole_numel
+from atoll_launcher.rehearsal.inside.shares import shares_of
 
 if TYPE_CHECKING:
     from atoll_launcher.rehearsal.inside.comparing import Comparing
@@ -45,7 +46,7 @@ class Training:
         self._device = next((one for one in devices if one.type == "cuda"), None)
         watched = [*self._trained][:: max(1, len(self._trained) // _WATCHED)]
         self._first = _samples({name: self._trained[name] for name in watched})
-        self._tokens = self._device_peak = 0
+        self._tokens = self._samples = self._device_peak = 0
 
     @property
     def has_ended_by_itself(self) -> bool:
@@ -75,6 +76,7 @@ class Training:
             "method": "replicas" if self._is_replica else type(self.method).__name__,
             "params": self._size(self._model),
             "trained_params": sum(map(whole_numel, self._trained.values())),
+            "fragments": 0 if self._is_replica else len(self._shared.layout.fragments),
             "layers": len(layers),
             "layer_params": self._size(layers),
             "vocabulary": max(embeddings, default=0),
@@ -91,15 +93,20 @@ class Training:
             loss = local_of(loss.detach()).float().mean()
         position = self._engine.progress if self._is_replica else self._engine.controller.position
         before, self._tokens = self._tokens, self._engine.tally.now.tokens
+        samples_before, self._samples = self._samples, self._engine.tally.now.samples
         groups, ledger = getattr(self.method.inner, "param_groups", ()), self._shared.ledger
         plan = ledger.division.plan if ledger.division else ledger.plan
         return {
             "step": position.steps,
+            "round": self._engine.round,
             "total": position.total_steps,
             "loss": None if loss is None or callable(loss) else float(loss),
             "reward": self._session.last_reward,
             "rate": max((float(group.get("lr") or 0) for group in groups), default=0.0),
             "tokens": self._tokens - before,
+            "samples": self._samples - samples_before,
+            "shares": shares_of(plan) if plan and plan.grain else [],
+            "pass_steps": plan.steps_in(plan.samples) if plan else 0,
             "passes": plan.accumulate if plan else 1,
             "parts": plan.batch_size // plan.unit if plan and plan.grain else 0,
             "device_bytes": self.device_peak(),

@@ -30,8 +30,9 @@ def test_the_page_compares_a_job_with_the_run_alone_its_floor_and_ddp(tmp_path):
     store(tmp_path, "lora-4-slow", [3, 2, 2, *[1.5] * 20, 5], exit_s=60)
     store(tmp_path, "lora-4-slow-ddp", [30, 20, 20, 5, 5, 9, 5, 5], exit_s=120)
     store(tmp_path, "weights-4", [1] * 24, exit_s=40)  # It has no run alone to compare with.
+    (tmp_path / "forecasts.json").write_text('{"lora-4-slow": 47.0}')
     text = page(tmp_path)
-    assert "| LoRA | 4, one slow | 100 s | 50 s | 30 s | **2.00** | 120 s | 0.83 |" in text
+    assert "| 4, one slow | 100 s | 50 s | 47 s, -6 % | 30 s | **2.00** | 120 s | 0.83 |" in text
     assert "| LoRA | 4, one slow | 7.0 s | 1.50 s | 5.0 s | 1.0 s | 7.0 s |" in text
     assert "| all weights | 4 |" not in text
 

@@ -1,0 +1,106 @@
+"""Makes the forecasts of sooner.py's page, as a user would.
+
+    python bench/python/jobs/sooner_forecast.py          # rehearses the recipes without a report
+    python bench/python/jobs/sooner_forecast.py lora     # this one, anew
+    python bench/python/jobs/sooner.py --page
+
+A rehearsal is interrupted once it has shown what a forecast needs, and its report is kept beside
+the results. Then `atoll plan` is asked for each job, with that report and the job's link.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from sooner_cases import JOBS, ROUND_TRIP_MS, Case, Recipe
+from sooner_sites import ATOLL, RECIPE, trl_command
+from wan_lab import ROOT
+
+_FORECASTS = "forecasts.json"
+
+
+def link_of(recipe: Recipe) -> str:
+    return f"--link={recipe.mbit:g}mbit,{ROUND_TRIP_MS}ms"
+
+
+def stored_forecasts(folder: Path) -> dict[str, float]:
+    """Returns the forecast of `Result.seconds` by the job's name."""
+    path = folder / _FORECASTS
+    return json.loads(path.read_text()) if path.exists() else {}
+
+
+def report_of(folder: Path, recipe: Recipe) -> Path:
+    return folder / f"{recipe.name}-rehearsal.json"
+
+
+def rehearse(recipe: Recipe, folder: Path) -> str:
+    """Returns the report. The forecast of a kill needs the time of the rehearsal's own."""
+    command = [str(RECIPE), *recipe.arguments] if recipe.layers else trl_command(recipe, [folder])
+    options = ["--json", link_of(recipe)]
+    options += [f"--method-options=fragments={recipe.fragments}"] * bool(recipe.fragments)
+    is_killed = any(job.is_killed for job in JOBS if job.recipe == recipe)
+    needless = "cutting the link" if is_killed else "as two islands"
+    with subprocess.Popen(
+        [*ATOLL, "rehearse", *options, *command],
+        cwd=folder,
+        env=os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        assert process.stderr is not None
+        for line in process.stderr:
+            print(line, end="", flush=True)
+            if needless in line:
+                process.send_signal(signal.SIGINT)
+                break
+        report = json.loads(process.communicate()[0])
+    if report["recipe"] is None:
+        raise SystemExit(f"{recipe.name} has no forecast: {report['forecast']}")
+    checks = [check for check in report["checks"] if check["name"] == "kill"]
+    return json.dumps({"checks": checks, "step": report["step"], "recipe": report["recipe"]}) + "\n"
+
+
+def forecast_s(folder: Path, job: Case) -> float:
+    report = report_of(folder, job.recipe)
+
+    def answer(*options: str) -> Any:
+        words = ["plan", f"--rehearsal={report}", f"--sites={job.sites}", link_of(job.recipe)]
+        return json.loads(subprocess.check_output([*ATOLL, *words, *options, "--json"]))["answer"]
+
+    found = answer(*[f"--speeds={','.join(map(str, job.speeds))}"] * job.is_slow)
+    if job.is_killed:  # One of the sites fails once in the time of the run.
+        (kill,) = json.loads(report.read_text())["checks"]
+        mtbf_s = job.sites * found["spent_s"]["steps"]
+        found = answer(f"--mtbf={mtbf_s:.0f}s", f"--restart={kill['figures']['back_s']:.0f}s")
+    return float(3600 * found["hours"] - found["start_s"] * bool(job.recipe.layers))
+
+
+def main() -> None:
+    recipes = {job.recipe.name: job.recipe for job in JOBS}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("recipes", nargs="*", help=", ".join(recipes))
+    parser.add_argument("--results", type=Path, default=ROOT / "bench" / "results" / "sooner")
+    options = parser.parse_args()
+    if unknown := set(options.recipes) - set(recipes):
+        parser.error(f"there is no recipe {min(unknown)}")
+    (results := options.results).mkdir(parents=True, exist_ok=True)
+    missing = [name for name, recipe in recipes.items() if not report_of(results, recipe).exists()]
+    for name in options.recipes or missing:
+        with tempfile.TemporaryDirectory(prefix="atoll-sooner-") as folder:
+            report = rehearse(recipes[name], Path(folder))
+        report_of(results, recipes[name]).write_text(report)
+    jobs = [job for job in JOBS if report_of(results, job.recipe).exists()]
+    forecasts = {job.name: round(forecast_s(results, job), 1) for job in jobs}
+    (results / _FORECASTS).write_text(json.dumps(forecasts, indent=2) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""A whole run as `atoll rehearse` has timed it, and what several sites make of it. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+from atoll.methods.planning.network import Floats
+
+_EVALUATION_TRIPS = 2
+"""The islands deal an evaluation's batches in one round trip, and share the results in another."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TimedRecipe:
+    """The `recipe` of a rehearsal's report.
+
+    Attributes:
+        steps: The run's length, for which the counts hold.
+        step_s: The time of a step on each of several `samples`. The last is the whole batch.
+        fragments: Those of the script's `Auto`, or 0 for the usual number.
+        evaluation_parts: So many sites can divide an evaluation.
+        other_s: The time of all pauses that atoll has seen, but was not told of.
+        start_s: From the command to the first step.
+        end_s: From the end of the training to the command's exit.
+        launcher_s: The part of those two that the script lacks without atoll.
+        round_s: The time that a round takes from the steps on a link without limits, if measured.
+    """
+
+    steps: int
+    samples: tuple[int, ...]
+    step_s: tuple[float, ...]
+    fragments: int = 0
+    epochs: int = 1
+    evaluations: int = 0
+    evaluation_s: float = 0.0
+    evaluation_parts: int = 1
+    saves: int = 0
+    save_s: float = 0.0
+    other_s: float = 0.0
+    start_s: float = 0.0
+    end_s: float = 0.0
+    launcher_s: float = 0.0
+    round_s: float = 0.0
+
+    @property
+    def whole_s(self) -> float:
+        return self.step_s[-1]
+
+    def speeds(self, linear_s: Floats) -> Floats:
+        """Returns [sites]: their speeds beside the rehearsal's machine. `linear_s` has their steps
+        with equal shares, as if a step's time were in proportion to its samples."""
+        return self.whole_s / len(linear_s) / linear_s
+
+    def equal_step_s(self, speeds: Floats) -> float:
+        """Returns the time of a step in which all sites have the same share."""
+        share = self.samples[-1] / len(speeds)
+        return float(np.interp(share, self.samples, self.step_s) / speeds.min())
+
+    def balanced_step_s(self, speeds: Floats) -> float:
+        """Returns the time of a step whose shares let all sites end it together."""
+        step_s = np.maximum.accumulate(self.step_s)  # Noise may make a smaller share slower.
+        tried_s = np.linspace(step_s[0] / speeds.min(), step_s[-1] / speeds.min(), 1000)
+        samples = np.interp(np.outer(tried_s, speeds), step_s, self.samples).sum(axis=1)
+        return float(np.interp(self.samples[-1], samples, tried_s))
+
+    def paused_s(self, steps: int, speeds: Floats, latency_s: float = 0.0) -> float:
+        """Returns the time in evaluations and saves, without the exchanges before them."""
+        parts, fastest, slowest = self.evaluation_parts, float(speeds.max()), float(speeds.min())
+        turns = max(1 / slowest, math.ceil(parts * fastest / speeds.sum()) / fastest)
+        evaluation_s = self.evaluation_s * turns / parts + _EVALUATION_TRIPS * 2 * latency_s
+        paused_s = self.evaluations * evaluation_s + self.saves * self.save_s
+        return (paused_s + self.other_s / slowest) * steps / self.steps
+
+    def stops(self, steps: int) -> float:
+        """Returns how often the loop waits for a whole exchange before the run's end."""
+        return max(0.0, max(self.evaluations, self.saves, self.epochs) * steps / self.steps - 1)
+
+    def alone_s(self, steps: int, speed: float = 1.0) -> float:
+        """Returns the time of the command without atoll."""
+        training_s = steps * self.whole_s / speed + self.paused_s(steps, np.array([speed]))
+        return training_s + self.start_s + self.end_s - self.launcher_s
