@@ -15,7 +15,7 @@ The other files, by topic:
     when         timing/, schedule
     exchanges    ops, op_queue, exchange, exchange_thread, outer_step, chunks/, device_mean
     checks       checks, integrity, outliers/
-    accounting   accounting, op_metadata, shares, roll_call
+    accounting   accounting, op_metadata, shares, roll_call, rare_tokens
     around it    entry (joins and outages), feed (data loaders), run_end, small_island
 
 No file assigns to a field of another file's object; tests/python/test_ownership.py checks that.
