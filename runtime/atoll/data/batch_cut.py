@@ -2,16 +2,54 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from typing import Literal
 
+from atoll.data.division import Division
 from atoll.data.ledger import Ledger
 from atoll.data.plan import Plan
 
 _MOST_NAMED = 6
 _PAIRS_FROM = 16
 """A batch this large is divided in pairs, because batch normalization rejects a single sample."""
+
+Rule = Literal["samples", "targets", "sum"]
+"""A batch's loss is a mean over its samples, a mean over their target tokens, or a sum."""
+RULES: tuple[Rule, ...] = ("samples", "targets", "sum")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict:
+    """How the parts of a process's batch add up to its loss.
+
+    Attributes:
+        least: The samples of the smallest part, or 0 if the batch must stay whole.
+        why: The reason against smaller parts.
+        change: The fraction by which the smallest parts miss the loss.
+        uses_count: Whether the loss reads its trainer's count of the step's targets.
+    """
+
+    least: int = 1
+    rule: Rule = "samples"
+    why: str = ""
+    change: float = 0.0
+    uses_count: bool = True
+
+    def __str__(self) -> str:
+        return json.dumps(asdict(self))
+
+    @staticmethod
+    def of(plan: Plan) -> Verdict:
+        """Returns a plan's. One of a release without the check stays as fine as it is."""
+        if plan.verdict:
+            return Verdict(**json.loads(plan.verdict))
+        least = plan.grain // (1 if plan.is_free else plan.accumulate)
+        if 1 < least == plan.batch_size // plan.parts:
+            return Verdict(least=0, why="the job has begun with whole batches")
+        return Verdict()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,19 +61,21 @@ class Cut:
         why_whole: The reason why a process's batch must stay whole, if there is one.
         least: Otherwise a batch has a multiple of this many samples.
         noun: What a sample is.
-        advice: What the user can do if smaller batches change the loss.
+        verdict: What a check has found, which may ask for larger parts.
     """
 
     is_free: bool = False
     why_whole: str = ""
     least: int = 1
     noun: str = "samples"
-    advice: str = ""
+    verdict: Verdict | None = None
 
     def grain(self, batch_size: int, accumulate: int) -> int:
         """Returns `Plan.grain` for a process that has these batches alone."""
-        least = 2 if self.least == 1 and batch_size >= _PAIRS_FROM else self.least
-        least = batch_size if self.why_whole else self.least if batch_size % least else least
+        least = min(self.verdict.least or batch_size, batch_size) if self.verdict else self.least
+        if least == 1 and batch_size >= _PAIRS_FROM and not batch_size % 2:
+            least = 2
+        least = batch_size if self.why_whole else least
         return least if self.is_free else least * accumulate
 
     def counted(self, size: int) -> str:
@@ -56,8 +96,9 @@ def described(ledger: Ledger, own: Plan, cut: Cut, names: Mapping[bytes, str]) -
     totals = {one.peer: sum(one.sizes) for one in ledger.ahead or ledger.shares if one.sizes}
     parts = {names.get(peer, "?"): size * n / sum(totals.values()) for peer, n in totals.items()}
     text = f"each step has {cut.counted(size)}, as it has alone"
+    verdict = cut.verdict or Verdict()
     if size > batch:
-        because = f", because {cut.why_whole}" if cut.why_whole else ""
+        because = f", because {why}" if (why := cut.why_whole or verdict.why) else ""
         text = (
             f"each step has {cut.counted(size)} and not {batch:,} as alone, the fewest that "
             f"{len(parts)} islands can divide{because}. An epoch so has fewer steps"
@@ -67,9 +108,26 @@ def described(ledger: Ledger, own: Plan, cut: Cut, names: Mapping[bytes, str]) -
     if len(parts) > 1:
         named = [f"{name} {part:.4g}" for name, part in parts.items()][:_MOST_NAMED]
         text += f". The islands take: {', '.join(named)}{', ...' * (len(parts) > _MOST_NAMED)}"
-    alone = own.size // own.parts
+        text = ". ".join([text, *_differences(ledger, division, own, cut, len(parts))])
+    return text
+
+
+def _differences(
+    ledger: Ledger, division: Division, own: Plan, cut: Cut, islands: int
+) -> Iterator[str]:
+    """Yields what the islands' gradients have otherwise than that of the step alone."""
+    verdict, alone = cut.verdict or Verdict(), own.size // own.parts
     each = [-(-n // own.processes) for one in ledger.ahead or ledger.shares for n in one.sizes]
     smallest = min((n // own.batches_in(n * own.processes) for n in each), default=alone)
-    if smallest < alone and len(parts) > 1 and not cut.why_whole:
-        text += f". A process's batch has as few as {max(1, smallest)} of its {alone}{cut.advice}"
-    return text
+    if not verdict.least and division.size == division.plan.batch_size:
+        yield f"A process's batch stays whole, because {verdict.why}"
+    elif smallest < alone and verdict.least and not cut.why_whole:
+        how = ", over which its loss is a sum" * (verdict.rule == "sum")
+        if verdict.rule == "targets" and own.parts > 1:
+            how = ", whose targets weigh only about as they do in the whole"
+        yield f"A process's batch has as few as {max(1, smallest)} of its {alone}{how}"
+    if verdict.change:
+        yield f"Parts of {verdict.least} change a batch's loss by {verdict.change:.2%}"
+    last = (own.samples - division.dropped(own.samples)) % division.size if own.verdict else 0
+    if last % (alone * own.processes) or 0 < last < own.unit * islands:
+        yield "An epoch's short last step weighs its samples evenly, and may borrow some"

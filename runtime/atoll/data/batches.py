@@ -467,16 +467,20 @@ def round_batches(
     group = 0 if plan.grown or not plan.group else source.plan.group
     if method.ledger.division is not None:
         steps = list(pairwise(accumulate(method.sizes, initial=0)))
-        if plan.follows_loader and len(method.ledger.shares) == rank.count == 1:
-            group = source.plan.batch_size // source.plan.parts  # Only the last batch is short.
+        size = source.plan.batch_size // source.plan.parts
+        is_whole = len(method.ledger.shares) == 1 or source.plan.grain == size
+        if plan.follows_loader and is_whole and rank.count == 1:
+            group = size  # Only the last batch is short.
     else:
         steps = even if even and not group else list(plan.cut(samples))
     own_plan = source.plan.scaled(source.island_size)  # The job's may split a step differently.
     counts = [own_plan.batches_in(end - begin) for begin, end in steps]
     shapes, batches, own = [], [], []
     for number, (step, count) in enumerate(zip(steps, counts, strict=True)):
-        for index, (whole, mine) in enumerate(_batches_of(step, count, rank, group)):
-            shapes.append(StepShape(step[1] - step[0], count, index, number, len(steps)))
+        cut = _batches_of(step, count, rank, group)
+        for index, (whole, mine) in enumerate(cut):
+            portion = (whole[1] - whole[0]) / ledgers.count(span for span, _ in cut)
+            shapes.append(StepShape(step[1] - step[0], count, index, number, len(steps), portion))
             batches.append(whole)
             own.append(mine)
     is_in_pass = cursor.is_new and not ledgers.at_start(method.ledger)
@@ -516,7 +520,9 @@ def round_batches(
             last=cursor.drawn == len(batches),
         )
         method.drew((end - begin) * is_new, tokens, batch)
-        yield Drawn(batch, shape)
+        yield Drawn(
+            batch, shape, partial(_around, source.loader, pass_, own_plan, share.spans, first)
+        )
         if method.turn != turn:
             break
     if method.turn == turn:
@@ -524,6 +530,18 @@ def round_batches(
         end_round(method, is_whole=bool(steps))
     if cursor.steps_since(method.steps_taken) < len(steps) and ledgers.keeps_order(method.ledger):
         method.wait_for_ops()
+
+
+def _around(
+    loader: Loader, pass_: Pass, plan: Plan, spans: ledgers.Spans, offset: int, length: int
+) -> tuple[list[Any], int]:
+    """Implements `Drawn.around` for the batch at an offset of a share."""
+    begin = ledgers.take(spans, offset)[1][0][0] // length * length
+    used = plan.samples - plan.samples % plan.min_step_size
+    run = (begin, min(begin + length, used if begin < used else plan.samples))
+    samples, size = run[1] - begin, plan.size // plan.parts
+    lists = sample_lists(pass_, (run,), groups_in(0, samples, 1, size))
+    return [loader.load(indices.tolist()) for indices in lists], samples
 
 
 def end_round(method: RoundMethod, *, is_whole: bool) -> None:
@@ -545,6 +563,10 @@ def _batches_of(
     ranks = rank.count
     if group and step[1] - step[0] >= count * ranks:
         parts = groups_in(*step, count * ranks, group)
+    elif not (step[1] - step[0]) % ranks:  # The processes then get equally many of each batch.
+        rows = micro_batches(0, (step[1] - step[0]) // ranks, count)
+        batches = [(step[0] + begin * ranks, step[0] + end * ranks) for begin, end in rows]
+        parts = [part(*batch, index, ranks) for batch in batches for index in range(ranks)]
     else:
         batches = micro_batches(*step, count, least=ranks)
         parts = [part(*batch, index, ranks) for batch in batches for index in range(ranks)]

@@ -176,9 +176,13 @@ class Loader:
                 self._ahead = expected, self._load_all(sampled)
             yield next(self._ahead[1])
 
+    def load(self, indices: Sequence[int]) -> Any:
+        """Makes one batch in this process."""
+        return self._collate(items_of(self.dataset, indices))
+
     def _load_all(self, lists: Iterable[Sequence[int]]) -> Iterator[Any]:
         if not self._workers and not self._options:
-            return (self._collate(items_of(self.dataset, one)) for one in lists)
+            return (self.load(one) for one in lists)
         if self._data_loader is None:
             self._data_loader = self._make_data_loader()
         # The workers' iterator discards the rest of an interrupted round by itself.

@@ -48,6 +48,8 @@ class Plan:
     has a multiple of this many samples for each process."""
     is_free: bool = False
     """Whether that part may have any number of batches. Otherwise it has `accumulate`."""
+    verdict: str = ""
+    """What a check has found of a trainer's loss, as the text of a `Verdict`."""
     follows_loader: bool = False
     """Whether a lone island has a trainer's own batches and random numbers; not so up to 0.7."""
     shuffle: int = 0
@@ -81,6 +83,7 @@ class Plan:
     def to_json(self) -> dict[str, Any]:
         """Encodes the plan. One that divides no batch has the fields that release 0.6 knows."""
         unused: tuple[str, ...] = ("grain", "is_free") * (not self.grain)
+        unused += ("verdict",) * (not self.verdict)
         unused += ("follows_loader", "shuffle") * (not self.follows_loader)
         return {name: value for name, value in asdict(self).items() if name not in unused}
 

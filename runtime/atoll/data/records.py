@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,6 +11,7 @@ from typing import Any
 class StepShape:
     """An island's step: its `samples`, and the `batches` that each process gets, of which one has
     the number `index`. The island's share of the round has so many `steps`, and this is `number`.
+    The processes' batches of this number have the `portion` of the samples.
     """
 
     samples: int = 0
@@ -18,14 +19,17 @@ class StepShape:
     index: int = 0
     number: int = 0
     steps: int = 0
+    portion: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """A batch for this process."""
+    """A batch for this process. `around` cuts the pass into runs of so many samples, as a loader
+    does alone, and returns the batches and the length of the run in which this batch begins."""
 
     batch: Any
     shape: StepShape
+    around: Callable[[int], tuple[list[Any], int]] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

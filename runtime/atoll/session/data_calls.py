@@ -370,7 +370,8 @@ class DataCalls:
         plan = replace(plan, follows_loader=steering.follows_loader, shuffle=shuffle)
         if steering.divides:
             grain = steering.cut.grain(request.batch_size, request.accumulate)
-            plan = replace(plan, grain=grain, is_free=steering.cut.is_free)
+            verdict = str(steering.cut.verdict or "")
+            plan = replace(plan, grain=grain, is_free=steering.cut.is_free, verdict=verdict)
         stream = sources_of(data)
         if stream is not None:
             check_options(request.num_workers, request.loader)

@@ -8,6 +8,7 @@ Thread: the user's.
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import math
@@ -31,10 +32,13 @@ from atoll.restoring.script_loops import bound
 from atoll.system.libraries import releases
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.loaders import data_of, draw_as, note_tokenizer
+from atoll.trainers.loop.body import Body
+from atoll.trainers.loop.cutting import Run, Trial
 from atoll.trainers.loop.job_loop import JobLoop
 from atoll.trainers.loop.joining import Choice, Divide, Start, Training
-from atoll.trainers.loop.records import Batch
+from atoll.trainers.loop.records import Batch, Step
 from atoll.trainers.loop.schedules import Schedule
+from atoll.trainers.loop.traceless import stop_at
 
 if TYPE_CHECKING:
     import torch
@@ -129,6 +133,7 @@ class IslandLoader:
         self._variables: list[KeptVariable] = []
         self._has_begun = self._is_unfinished = False
         self._first_count = 0  # Accelerate's count of batches before this step's first
+        self._batch = Batch(None, 0, Step())
         self._own_passes = 0  # over a loader that the script keeps
         rounds.schedules.note(own.scheduler for own in self._schedules)
         accelerator.register_save_state_pre_hook(self._save)
@@ -173,6 +178,9 @@ class IslandLoader:
         if not rounds.is_training:
             return
         session, script = rounds.session, rounds.session.script
+        if rounds.supply and self._loops == 1:  # The loop's body is known only now.
+            rounds.open()
+            rounds.enter(0)
         if rounds.supply:
             limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
             script.after_epoch()
@@ -208,6 +216,7 @@ class IslandLoader:
         accelerator, epoch = self._accelerator, self._epoch
         for record in self.rounds.records(epoch):
             if isinstance(record, Batch):
+                self._batch = record
                 if (batches := record.step.batches) and not record.index:
                     # Alone it divides an epoch's short last step by the usual number too.
                     usual = max(batches, self._accumulate if record.step.scale == 1 else 0)
@@ -290,12 +299,13 @@ class IslandLoader:
             steps=self._steps or math.ceil(batches / accumulate) * (self._epochs or 0),
             epochs=self._epochs,
             data=data,
+            trial=self._trial(),
             start=Start(step=done[0] if done else 0, stored=self._resumed),
             schedules=lambda: in_use,
             wrappers=stepped,
             keep=self._registered(),
         )
-        rounds.begin(training)
+        rounds.begin(training, can_try=False)
         script = rounds.session.script
         held = (frames.parts_of(one) for one in frames.scopes_of(frames.script_frames()).values())
         name = next((key for one in held for key, value in one.items() if value is self), "loader")
@@ -319,6 +329,23 @@ class IslandLoader:
         self._overrides.wrap(accelerator, "end_training", self._end_training)
         self._overrides.wrap(self._optimizer, "step", self._step)
 
+    def _trial(self) -> Trial:
+        accelerator, body = self._accelerator, functools.cache(Body)
+
+        def prepare(meanwhile: Overrides, is_second_try: bool) -> Run:
+            meanwhile.set(accelerator, "backward", stop_at)
+            meanwhile.set(accelerator, "log", lambda *_, **__: None)
+            meanwhile.set(accelerator, "step", accelerator.step)
+            meanwhile.set(self._optimizer, "step", lambda closure=bool: closure())
+            return run
+
+        def run(batch: Any, weight: float) -> None:
+            body().run(send_to_device(batch, accelerator.device))
+
+        return Trial(
+            prepare=prepare, holders=lambda: (accelerator.gradient_state, body().variables)
+        )
+
     def _rate_of(self, schedule: Any) -> int:
         """Returns the steps that a prepared schedule takes for each of the optimizer's."""
         is_once = schedule.split_batches or isinstance(schedule, DeepSpeedSchedulerWrapper)
@@ -332,7 +359,10 @@ class IslandLoader:
                 "the loop counts them by itself; put its body under `with accelerator."
                 "accumulate(model):`, or pass divide=False to on_island"
             )
-        backward(loss, **kwargs)
+        has_engine = self._accelerator.distributed_type.value == "DEEPSPEED"
+        divisor = (own if has_engine else 0) or self._accelerator.gradient_accumulation_steps
+        factor = self._batch.factor * divisor / self._accumulate if own else 1
+        backward(loss if factor == 1 else loss * factor, **kwargs)
         self._loss = loss.detach() + (0.0 if self._loss is None else self._loss)
 
     def _step(self, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:

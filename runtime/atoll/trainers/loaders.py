@@ -91,6 +91,13 @@ class TrainerData:
     shaped: Callable[[StepShape], TrainerStep] | None = None
     """Replaces `step_of` for a trainer that makes its own batches of the job's."""
 
+    @property
+    def holders(self) -> tuple[Any, Any]:
+        """The script's data and its collator."""
+        collate = self.arguments.get("collate")
+        own = collate.function if isinstance(collate, _Collate) else collate
+        return self.dataset if self.source is None else self.source, own
+
     def step_of(self, shape: StepShape) -> TrainerStep:
         """Returns how the trainer takes an island's part of a divided batch."""
         if self.shaped is not None:
@@ -318,11 +325,15 @@ class _Collate:
     def __init__(self, loader: Any) -> None:
         self._loader = loader
 
+    @property
+    def function(self) -> Any:
+        return self._loader.collate_fn
+
     def __call__(self, samples: Any) -> Any:
-        return self._loader.collate_fn(samples)
+        return self.function(samples)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return functools.partial, (self._loader.collate_fn,)
+        return functools.partial, (self.function,)
 
 
 class _Batches:

@@ -10,7 +10,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from atoll.data import ledger as ledgers
-from atoll.data.batch_cut import Cut, described
+from atoll.data.batch_cut import Cut, Verdict, described
 from atoll.data.plan import Plan
 from atoll.data.sites import roster as rosters
 
@@ -197,10 +197,17 @@ def test_a_ledger_without_a_division_is_stored_as_before():
             "each step has 8 samples, as it has alone. The islands take: a 4, b 4",
         ),
         (
-            Cut(advice="; beware"),
+            Cut(verdict=Verdict(least=2, rule="sum", change=0.031)),
             1,
             "each step has 4 samples, as it has alone. The islands take: a 2, b 2. A process's "
-            "batch has as few as 2 of its 4; beware",
+            "batch has as few as 2 of its 4, over which its loss is a sum. Parts of 2 change a "
+            "batch's loss by 3.10%",
+        ),
+        (
+            Cut(is_free=True, verdict=Verdict(least=0, why="a batch of 2 raises")),
+            2,
+            "each step has 8 samples, as it has alone. The islands take: a 4, b 4. A process's "
+            "batch stays whole, because a batch of 2 raises",
         ),
         (
             Cut(why_whole="it must"),

@@ -34,6 +34,8 @@ class Recipe:
     drop_last: bool = False
     stream: bool = False
     slow: float = 1.0
+    compares: float = 0.0
+    """The weight of a term of the loss that compares a batch's samples."""
     options: dict = field(default_factory=dict)
     trainer: dict = field(default_factory=dict)
     of_b: dict = field(default_factory=dict)
@@ -94,7 +96,7 @@ class Island:
 
     def loss(self, batch, step=None, rate=None):
         """Notes a batch of training if it gets a step, which counts from 0."""
-        if step is not None:
+        if step is not None and torch.is_grad_enabled():
             if self.rounds and step != self._step:
                 self.log.step(self.rounds.method, 0)
             if self.rounds:
@@ -103,7 +105,8 @@ class Island:
             self._step = step
             self.notes.batches[step][self.name].append(batch["row"].tolist())
             self.notes.rates[step].add(round(float(rate) / RATE, 6))
-        return (self.net(batch["input_ids"])[:, 0] - batch["labels"]).square().mean()
+        errors = self.net(batch["input_ids"])[:, 0] - batch["labels"]
+        return errors.square().mean() + self.recipe.compares * errors.exp().sum().log()
 
     def ends(self, step, **more):
         weights = [float(one.detach().double().sum()) for one in self.net.parameters()]

@@ -194,10 +194,7 @@ def test_an_option_keeps_the_batches(divide, sizes):
 
 
 def test_a_trainer_whose_loss_compares_samples_keeps_its_batches():
-    def as_kto(trainer, island):
-        trainer.__class__ = type("KTOTrainer", (type(trainer),), {})
-
-    job = on_islands(Recipe(library="transformers", epochs=1, change=as_kto), 2)
+    job = on_islands(Recipe(library="transformers", epochs=1, compares=30), 2)
     assert job.sizes == [8] * 12
 
 

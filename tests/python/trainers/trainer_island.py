@@ -78,6 +78,8 @@ class Run:
 
     def trains(self, rounds, tokens):
         """Records a batch. Returns whether to stop."""
+        if not torch.is_grad_enabled():  # atoll tries the loss.
+            return False
         session, method, plan = rounds.session, rounds.method, self.plan
         step, rate = method.steps_taken + 1, float(method.inner.param_groups[0]["lr"])
         self.write("seen", peer=session.peer_id.hex(), round=method.running + 1,
@@ -221,7 +223,8 @@ def policy(run):
 
     def reward(completion_ids, number, **_):
         if trainer.model.training:
-            run.trains(callback.rounds, torch.tensor(number)[:, None])
+            with torch.enable_grad():
+                run.trains(callback.rounds, torch.tensor(number)[:, None])
         return [float(ids[0] % 2) for ids in completion_ids]
 
     class Look(transformers.TrainerCallback):

@@ -196,7 +196,8 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Drawn]:
         batches, counts = step
         for number, (samples, count) in enumerate(zip(batches, counts, strict=True), 1):
             batch = source.collate(samples)
-            shape = StepShape(sum(counts), len(batches), number - 1, reader.steps - 1, steps)
+            place, portion = (number - 1, reader.steps - 1, steps), count / max(1, sum(counts))
+            shape = StepShape(sum(counts), len(batches), *place, portion)
             is_last = reader.steps == steps and number == len(batches)
             tokens = cursor.tokens.drew(
                 tokens_of(batch, len(samples) * scale.size) if count else 0,

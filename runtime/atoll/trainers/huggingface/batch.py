@@ -6,29 +6,32 @@ Thread: the user's. All processes of an island make the same calls.
 from __future__ import annotations
 
 import contextlib
-import inspect
 import itertools
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate.utils import send_to_device
+from transformers import Trainer
 
 from atoll.model.optimizers import stepped_by
 from atoll.restoring import frames
 from atoll.system.libraries.overrides import Overrides
+from atoll.trainers.accelerate import unwrapped_if_alone
+from atoll.trainers.loop.cutting import Run, Trial
+from atoll.trainers.loop.traceless import stop_at
 from atoll.trainers.state.attributes import is_of_script
 
 if TYPE_CHECKING:
     from types import FrameType
 
-    import torch
-    from transformers import Trainer
-
     from atoll.trainers.loop.job_loop import JobLoop
+    from atoll.trainers.loop.records import Batch
 
-_COMPARING = ("KTOTrainer", "BCOTrainer", "EmbeddingTrainer", "RerankerTrainer")
-"""The trainers of TRL and ms-swift whose loss for a sample depends on the others in its batch."""
-_SORTING = {"aot", "aot_pair", "aot_unpaired"}
-"""These losses of DPO match the quantiles of a batch."""
+_DIVISOR = "current_gradient_accumulation_steps"
+"""Newer releases divide by this, which a short step lowers."""
 
 
 class StepBatches:
@@ -45,6 +48,10 @@ class StepBatches:
         self._meanwhile = overrides.enter_context(Overrides())
         self.targets: torch.Tensor | int | None = None
         """The tokens that the last step's loss is a mean over, if the Trainer has counted them."""
+        self.drawn = deque["Batch"]()
+        """The step's batches that the Trainer has yet to train on."""
+        self._whole: float | None = None  # the targets on all islands
+        self._fraction = 1.0  # the island's part of them, or else of the samples
         if loop.supply:
             overrides.wrap(trainer, "get_batch_samples", self._batches)
         divides = loop.supply and loop.supply.divides
@@ -58,18 +65,60 @@ class StepBatches:
     def _batches(
         self, get: Callable[..., Any], batches: Iterator[Any], count: int, *more: Any
     ) -> Any:
+        self._alone = self._trainer.args.gradient_accumulation_steps
         first = [*itertools.islice(batches, 1)]  # The job says with it how many follow.
         if first and (own := self._loop.last_step).batches is not None:
             count, changes = own.batches, dict(own.arguments)
             # The newer loop ends a short step by itself, as it does alone.
-            is_short = own.scale == 1 and count < self._trainer.args.gradient_accumulation_steps
+            is_short = own.scale == 1 and count < self._alone
             if not (is_short and self._frame().f_code.co_name == "_run_epoch"):
                 changes["gradient_accumulation_steps"] = count
             for name, value in changes.items():
                 self._meanwhile.set(self._trainer.args, name, value)
             frames.set_part(self._frame(), "step", -1)  # The loop divides it by that count.
         samples, self.targets = get(itertools.chain(first, batches), count, *more)
-        return samples, self.targets
+        while len(self.drawn) > len(samples):  # A callback has ended their step.
+            self.drawn.popleft()
+        given, step, self._whole = self.targets, self._loop.last_step, None
+        self._fraction = step.samples / step.whole if first and step.whole else 1.0
+        if first and step.whole and given is not None and not step.has_own_divisors:
+            is_plain = type(self._trainer).get_batch_samples is Trainer.get_batch_samples
+            self._whole = self._loop.targets(_number(given), self._count if is_plain else None)
+            if self._whole is None:
+                self.targets = None
+            elif _number(given):
+                self._fraction = _number(given) / self._whole
+        return samples, given
+
+    def _count(self, batches: list[Any]) -> float:
+        count = _counted(self._trainer, batches)
+        return 0 if count is None else _number(count)
+
+    def training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *more: Any) -> Any:
+        """Computes a batch's loss with the divisors of the whole step, and scales its gradient.
+        Returns that loss as a part of the island's mean."""
+        trainer, batch = self._trainer, self.drawn.popleft() if self.drawn else None
+        if batch is None or batch.step.batches is None:
+            return step(model, inputs, *more)
+        if self._whole is not None and (self._fraction, batch.weight) != (1, 1):
+            more = (_like(more[0], round(self._whole) * batch.weight), *more[1:])
+        losses: list[torch.Tensor] = []
+
+        def scaled(backward: Callable[..., None], loss: torch.Tensor, **options: Any) -> None:
+            losses.append(loss)
+            backward(loss if batch.factor == 1 else loss * batch.factor, **options)
+
+        with Overrides() as meanwhile:
+            if not batch.step.has_own_divisors:
+                meanwhile.set(trainer.args, "gradient_accumulation_steps", self._alone)
+                meanwhile.set(trainer, _DIVISOR, batch.step.batches_alone)
+            meanwhile.wrap(trainer.accelerator, "backward", scaled)
+            loss = step(model, inputs, *more)
+        if not (losses or self.drawn) and batch.factor != 1:  # It has called backward by itself.
+            for parameter in model.parameters():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(batch.factor)
+        return loss * (batch.weight / self._fraction)
 
     def _on_step_begin(self, call: Callable[..., Any], *args: Any) -> Any:
         """The islands take one step together, so what a callback draws for it is the same."""
@@ -80,22 +129,43 @@ class StepBatches:
             return call(*args)
 
 
-def why_whole(trainer: Trainer) -> str:
-    """Says why a process's batch must not be cut, if the trainer's or the model's type tells."""
-    kinds, losses = type(trainer).__mro__, getattr(trainer.args, "loss_type", None) or ()
-    names = [
-        kind.__name__
-        for kind in kinds
-        if kind.__name__ in _COMPARING or kind.__module__.startswith("sentence_transformers.")
-    ]
-    names += sorted(_SORTING.intersection([losses] if isinstance(losses, str) else losses))
-    names += [  # Such as CLIP, which needs no labels.
-        type(one).__name__
-        for one in trainer.model.modules()
-        if hasattr(one, "logit_scale")
-        and "return_loss" in inspect.signature(one.forward).parameters
-    ]
-    return f"{names[0]} compares the samples of a batch" if names else ""
+def trial_of(trainer: Any, wrapped: torch.nn.Module) -> Trial:
+    """Runs `training_step` on the model as the Trainer has wrapped it, up to the backward pass."""
+    accumulate, counts = trainer.args.gradient_accumulation_steps, list[Any]()
+    model = unwrapped_if_alone(wrapped)
+
+    def prepare(meanwhile: Overrides, is_second_try: bool) -> Run:
+        meanwhile.set(trainer.accelerator, "backward", stop_at)
+        meanwhile.set(trainer, "log", lambda *_, **__: None)
+        meanwhile.set(trainer, _DIVISOR, accumulate)
+        return run
+
+    def run(inputs: Any, weight: float) -> None:
+        if not counts:  # The first batch is a whole one, and stands for all of a step's.
+            counts.append(_counted(trainer, [inputs]))
+        (count,) = counts
+        count = count if count is None else _like(count, _number(count) * accumulate * weight)
+        trainer.training_step(model, inputs, count)
+
+    has_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+    holders = trainer, trainer.state, trainer.control
+    return Trial(prepare=prepare, holders=lambda: holders, has_count=has_count)
+
+
+def _counted(trainer: Trainer, batches: list[Any]) -> Any:
+    """Returns the Trainer's count of the targets in a step of these batches, or None."""
+    moved = iter(send_to_device(batches, trainer.args.device))
+    return Trainer.get_batch_samples(trainer, moved, len(batches), trainer.args.device)[1]
+
+
+def _number(count: torch.Tensor | int) -> float:
+    return float(torch.as_tensor(count).reshape(-1)[0])
+
+
+def _like(count: torch.Tensor | int, value: float) -> torch.Tensor | float:
+    """Returns a value in the form of the Trainer's count, and as an integer if it is one."""
+    value = round(value) if abs(value - round(value)) < 1e-6 else value
+    return torch.full(count.shape, value, device=count.device) if torch.is_tensor(count) else value
 
 
 def may_train(

@@ -26,7 +26,7 @@ from atoll.restoring import frames
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.accelerate import check_accelerator, data_rank_in
 from atoll.trainers.callback_work import count_as_work
-from atoll.trainers.huggingface.batch import may_train, why_whole
+from atoll.trainers.huggingface.batch import may_train, trial_of
 from atoll.trainers.huggingface.checkpoints import complete_checkpoint, read_state
 from atoll.trainers.huggingface.epochs import Epochs, calling_frame, schedules_of
 from atoll.trainers.huggingface.evaluation import divide_evaluations
@@ -109,6 +109,7 @@ class AtollCallback(TrainerCallback):
             epochs=args.num_train_epochs if _counts_epochs(args) else None,
             max_steps=state.max_steps if args.ignore_data_skip and state.global_step else None,
             data=_data_of(trainer, loader),
+            trial=trial_of(trainer, caller.get("model", trainer.model_wrapped)),
             start=Start(step=state.global_step, epoch=epoch, stored=stored, skipped=skipped),
             schedules=partial(schedules_of, trainer),
             keep=epochs.trl.keep,
@@ -267,7 +268,7 @@ def _data_of(trainer: Any, loader: Any) -> TrainerData | str:
         return data
     if (plain := plain_loader(loader)) is not None:
         data = replace(data, in_rows=read(plain))
-    return data.limited(why_whole=why_whole(trainer))
+    return data
 
 
 def _counts_epochs(args: TrainingArguments) -> bool:

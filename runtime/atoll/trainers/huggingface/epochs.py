@@ -123,7 +123,8 @@ class Epochs:
         """Sums the scaled losses of a step's batches and reports its rewards. Callbacks get
         neither."""
         known = len(self.trl.rewards())
-        loss = step(unwrapped_if_alone(model), *args, **kwargs)
+        call = functools.partial(step, **kwargs)
+        loss = self._steps.training_step(call, unwrapped_if_alone(model), *args)
         for reward in self.trl.rewards()[known:]:
             self._loop.session.report(reward=reward)
         self._loss = loss if self._loss is None else self._loss + loss
@@ -201,6 +202,7 @@ class Epochs:
         for record in loop.records(self._epoch):
             match record:
                 case Batch(value):
+                    self._steps.drawn.append(record)
                     is_moved = device.type != "cpu"
                     yield send_to_device(value, device, non_blocking=True) if is_moved else value
                 case Restored():

@@ -28,6 +28,7 @@ from atoll.trainers.lightning.classes import Callback, classes
 from atoll.trainers.lightning.epochs import Epochs, set_step
 from atoll.trainers.lightning.logged import Logged
 from atoll.trainers.lightning.state import TrainerParts
+from atoll.trainers.lightning.trial import trial_of
 from atoll.trainers.lightning.validation import Validations
 from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenizer
 from atoll.trainers.loop.job_loop import JobLoop
@@ -183,6 +184,7 @@ class _Fit:
             epochs=max(0, trainer.max_epochs or 0) or None,
             max_steps=max(0, trainer.max_steps) or None,
             data=_data_of(trainer),
+            trial=trial_of(trainer),
             start=_start_of(trainer, stored),
             schedules=self._schedules,
             kept=kept,

@@ -124,6 +124,7 @@ class Epochs:
         wrap(self._loop, "update_lr_schedulers", self._after_batch)
         wrap(self._loop, "_should_check_val_fx", self._validates)
         wrap(self._loop.automatic_optimization, "_make_zero_grad_fn", self._zeroing)
+        wrap(self._trainer.strategy, "backward", self._backward)
         if supply.is_stream and self._interval == 1.0:  # It may be longer.
             self._overrides.set(self._trainer, "val_check_batch", math.inf)
 
@@ -202,6 +203,14 @@ class Epochs:
     def _zeroing(self, make: Callable[..., Any], index: int, *more: Any) -> Any:
         """Lightning zeroes the gradients at multiples of the step's batches."""
         return make(self._batch.index if self._batch.step.batches else index, *more)
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, *args: Any, **kwargs: Any) -> Any:
+        """Lightning has divided the loss by the island's batches, and not by those alone. DeepSpeed
+        does so once more."""
+        trainer = self._trainer
+        divisions = 1 + trainer.strategy.handles_gradient_accumulation
+        factor = self._batch.factor * (self._accumulate / self._alone) ** divisions
+        return backward(loss if factor == 1 else loss * factor, *args, **kwargs)
 
     def _after_batch(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Surrounds Lightning's first call after the optimizer's step."""

@@ -10,14 +10,18 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from atoll.control.membership.peer_ids import relative_size
+from atoll.data.batch_cut import Verdict
 from atoll.data.batches import Limits
 from atoll.data.records import Drawn, RoundBegins, StepShape
 from atoll.data.samplers import check_length, set_epoch
 from atoll.data.shards.source import sources_of
 from atoll.session.data_calls import DataRequest
 from atoll.trainers.loop.records import Step, Supply
+from atoll.trainers.loop.weighing import Weighing
 
 if TYPE_CHECKING:
+    from atoll.data.division import Sizes
     from atoll.data.sites.batches import Steering
     from atoll.session import Session
     from atoll.trainers.loaders import TrainerData
@@ -41,6 +45,16 @@ class Feeding:
         self.whole_steps = 0
         """The job's steps in all its epochs, if no other limit was given."""
         self._rounds_ended = 0
+        self.weighing = Weighing(data, float(relative_size(session.peer_id)))
+
+    def follow(self, verdict: Verdict) -> None:
+        """Has the next `open` cut the batches as a check allows."""
+        self.steering = replace(self.steering, cut=replace(self.steering.cut, verdict=verdict))
+
+    @property
+    def verdict(self) -> Verdict:
+        cut = self.steering.cut
+        return cut.verdict or Verdict(least=int(not cut.why_whole))
 
     def open(self, count: Count, samples: int | None = None) -> None:
         """Begins to read, up to the count's limits or so many samples."""
@@ -76,8 +90,9 @@ class Feeding:
             self.round = record
         return record
 
-    def step_of(self, shape: StepShape, islands: int) -> Step:
-        """Returns how the trainer takes the island's part of a step."""
+    def step_of(self, shape: StepShape, islands: int, sizes: Sizes, usual: int) -> Step:
+        """Returns how the trainer takes the island's part of a step. `sizes` are those of its steps
+        in the round, and a step has the `usual` samples alone."""
         ends_epoch = self.round.ends_pass and shape.number + 1 == shape.steps
         step = Step(repeats=self.data.repeats, samples=shape.samples, ends_epoch=ends_epoch)
         if not self.steering.divides:
@@ -85,7 +100,19 @@ class Feeding:
         (before, whole), *_ = *self.round.parts[shape.number :], (0, shape.samples)
         own, scale = self.data.step_of(shape), whole / max(1, shape.samples)
         step = replace(step, batches=own.accumulate, repeats=own.repeats, arguments=own.arguments)
-        return replace(step, offset=before / whole, scale=scale if islands > 1 else 1.0)
+        step = replace(step, offset=before / whole, scale=scale if islands > 1 else 1.0)
+        pairs = zip(self.round.parts, sizes, strict=False)
+        others = [total - size for (_, total), size in pairs]
+        whole = shape.samples + sum(others[shape.number :][:1])  # A stream may have given fewer.
+        accumulate = self.data.arguments["accumulate"]
+        return replace(
+            step,
+            whole=whole,
+            usual=usual,
+            batches_alone=min(accumulate, -(-whole * accumulate // usual)),
+            share=sum(sizes) / (sum(sizes) + sum(others)) if sizes else 1.0,
+            has_own_divisors=self.data.shaped is not None or self.data.repeats > 1,
+        )
 
     def end_round(self, count: Count, oldest: Limits) -> Count:
         """Returns the count for a run that ends with the oldest island's. This island's trainer may

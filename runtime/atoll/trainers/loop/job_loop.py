@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -162,8 +162,9 @@ class JobLoop:
 
     # --- the start --------------------------------------------------------------------------------
 
-    def begin(self, training: Training) -> None:
-        """Joins the job and loads its parameters into the model.
+    def begin(self, training: Training, *, can_try: bool = True) -> None:
+        """Joins the job and loads its parameters into the model. Unless it `can_try` its loss now,
+        a trainer must call `open` once it can.
 
         Raises:
             MisuseError: The job would have no end. Errors of `atoll.join` and the method propagate.
@@ -190,11 +191,15 @@ class JobLoop:
             if isinstance(data := joining.why_not_fed(engine, data, session.shards) or data, str):
                 driver.begin_unfed(choice, data)
             else:
-                driver.begin_fed(choice, training, data)
+                driver.begin_fed(choice, training, data, can_try=can_try)
             self.place.leave_to_trainer()
         except BaseException as error:
             self.end(error)
             raise
+
+    def open(self) -> None:
+        """Checks the loss, and claims the island's data, if `begin` has not. Idempotent."""
+        self._driver.open()
 
     def enter(self, epoch: int) -> None:
         """Puts the schedules at the job's count. Call it once the trainer is in this `epoch`."""
@@ -245,13 +250,28 @@ class JobLoop:
             with self.kept.safe():
                 drawn = driver.draw()
             if drawn is not None and not drawn.shape.index:
-                driver.last_step = step = feeding.step_of(drawn.shape, driver.engine.islands)
+                driver.last_step = step = driver.step_of(drawn.shape)
                 if self._deepspeed is not None and step.batches:
                     accumulate(self._deepspeed, step.batches)
                 self.before_step()
             yield from () if drawn is None else driver.batches_of(drawn)
         self._between_epochs()
         yield EpochEnded() if driver.count.epoch > epoch else Stopped()
+
+    def whole(self, **own: float) -> dict[str, float]:
+        """Estimates the running step's sums from the island's. Call it once a step for a name."""
+        feeding, step = self._driver.feeding, self.last_step
+        if feeding is None or not step.whole:
+            return own
+        return {name: feeding.weighing.whole(step, name, value) for name, value in own.items()}
+
+    def targets(self, own: float, count: Callable[[list[Any]], float] | None) -> float | None:
+        """Returns the running step's targets, of which the island has `own`, or None if the loss
+        does not read them. They are exact if `count` can count them cheaply in any batches."""
+        feeding = self._driver.feeding
+        if feeding is None or not feeding.verdict.uses_count:
+            return None
+        return feeding.weighing.whole(self.last_step, "targets", own, count)
 
     def before_step(self) -> None:
         """Moves the schedules. `records` calls it before the first batch of each step."""

@@ -37,13 +37,13 @@ if TYPE_CHECKING:
     from atoll.methods.method import Method
     from atoll.session import Session
     from atoll.system.libraries.overrides import Overrides
+    from atoll.trainers.loop.cutting import Trial
     from atoll.trainers.loop.engine import Engine
     from atoll.trainers.loop.schedules import Schedule
 
 logger = logging.getLogger(__name__)
 
 Divide = bool | Literal["accumulation"]
-_IF_COMPARED = '; if the loss compares the samples of a batch, set divide="accumulation"'
 _UNDECLARED = Private(wait_s=60.0)
 """A script that does not know of sites waits only as long as a restart on the spot takes."""
 
@@ -100,6 +100,7 @@ class Training:
         steps: The optimizer steps that it plans for itself alone; infinity or less than 1 if it
             cannot know. They are the job's length unless `epochs` is given.
         data: Its data, or the reason why it keeps its own loader.
+        trial: Lets a check compute its loss. Without one, its batch is cut as `data` allows.
         max_steps: Ends a job of `epochs` early.
         schedules: Returns those of the moment. Joiners copy the ones that follow a metric.
         wrappers: The objects around those schedules that a script's own loop holds.
@@ -115,6 +116,7 @@ class Training:
     optimizer: torch.optim.Optimizer
     steps: float
     data: TrainerData | str = ""
+    trial: Trial | None = None
     epochs: float | None = None
     max_steps: int | None = None
     start: Start = field(default_factory=Start)
@@ -261,7 +263,7 @@ def _for_division(data: TrainerData, divide: Divide) -> TrainerData:
     data = data.in_rows or data
     if not data.cut.why_whole and data.ungrouped:
         data = replace(data, dataset=data.ungrouped)
-    return replace(data, cut=replace(data.cut, advice=_IF_COMPARED if data.shaped is None else ""))
+    return data
 
 
 def _default_method(session: Session) -> Callable[..., Method]:

@@ -49,6 +49,11 @@ class Step:
         repeats: The trainer gets each of the job's batches this many times.
         arguments: Further arguments of the trainer that change meanwhile.
         samples: The island's. The job has about `scale` times as many.
+        whole, usual: The samples on all islands, and those of a full step alone.
+        batches_alone: Those that a process has alone in a step of `whole` samples.
+        share: The island's part of the round's samples, by which the average counts it.
+        has_own_divisors: Whether the trainer makes its own batches of the island's samples, and
+            its loss is a mean over those.
         offset: The part of the job's samples that comes before the island's.
         ends_epoch: Whether it is the epoch's last, unless samples are lost.
     """
@@ -57,6 +62,11 @@ class Step:
     repeats: int = 1
     arguments: Mapping[str, int] = field(default_factory=dict)
     samples: int = 0
+    whole: int = 0
+    usual: int = 0
+    batches_alone: int = 1
+    share: float = 1.0
+    has_own_divisors: bool = False
     scale: float = 1.0
     offset: float = 0.0
     ends_epoch: bool = False
@@ -64,11 +74,18 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A batch for this process. It is number `index` of the island's part of the `step`."""
+    """A batch for this process. It is number `index` of the island's part of the `step`, and has
+    the `weight` that `weighing` explains."""
 
     value: Any
     index: int
     step: Step
+    weight: float = 1.0
+
+    @property
+    def factor(self) -> float:
+        """Multiplies the loss for the backward pass, if it has the divisors that it has alone."""
+        return self.weight / self.step.share
 
 
 @dataclass(frozen=True, slots=True)

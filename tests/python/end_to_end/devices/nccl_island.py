@@ -138,7 +138,8 @@ def lightning():
             self.net = network()
 
         def training_step(self, rows, _):
-            after_step(self.global_step, (loss := loss_of(self.net, rows)).detach())
+            if (loss := loss_of(self.net, rows)).requires_grad:  # Otherwise atoll tries the loss.
+                after_step(self.global_step, loss.detach())
             return loss
 
         def validation_step(self, rows, _):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import linecache
 import sys
 import warnings
 from dataclasses import replace
@@ -43,12 +44,13 @@ def _alone(program: Program, root: Path, folder: str) -> Trace:
 
 def in_job(program: Program, setting: Setting, root: Path, pauses: int, say=None) -> list[Trace]:
     """`pauses` is their number alone. Call it after `alone`, with the same `root`."""
+    linecache.cache[FILE] = 0, None, program.text.splitlines(keepends=True), FILE
     history = History(islands=setting.islands, is_exact=False)
     if program.first_part == "in a job":
         first = _Job(program, history, root, say, is_first_part=True).traced()
         if any(trace.error for trace in first):
             return first
-    last = "abc"[setting.islands - 1]
+    last = "abcd"[setting.islands - 1]
     # Until it has stored a round, a restart cannot tell that checkpoint from one of its own.
     least = pauses // 2 * (program.first_part == "in a job")
     faults = [

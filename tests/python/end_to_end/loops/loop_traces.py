@@ -10,6 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import torch
+
 from in_memory.threads import current_task
 
 END = "the training has ended"
@@ -114,7 +116,7 @@ def pause() -> None:
 
 def trains(epoch: int, step: int, rows, index: int | None = None) -> None:
     """Notes a batch of the step that follows `step` others."""
-    if (trace := _trace()).has_no_effect():
+    if (trace := _trace()).has_no_effect() or not torch.is_grad_enabled():  # atoll tries the loss.
         return
     place = {"training": trace.training, "epoch": epoch, "step": step, "index": index}
     is_new = not trace.batches or trace.batches[-1].step != step

@@ -1,0 +1,111 @@
+"""Weighs an island's batches, so that the islands' gradients add up to that of the step alone.
+
+A trainer computes each batch's loss as it does alone, with the divisors of the whole step. Times
+its *weight*, the part of a batch that it stands for, that is the batch's part of the step's loss.
+A round's average counts an island by its samples, so the island divides by that *share*.
+
+Thread: the user's. All processes of an island make the same calls.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
+
+from atoll.data.generators import Saved, is_seedable, reachable
+from atoll.data.tokens import elements_of, targets_of
+from atoll.restoring.frames import variables_of
+from atoll.trainers.loaders import gathered
+
+if TYPE_CHECKING:
+    from atoll.data.batch_cut import Verdict
+    from atoll.data.records import Drawn
+    from atoll.trainers.loaders import TrainerData
+    from atoll.trainers.loop.records import Step
+
+_MOST_READ = 1 << 15
+"""An island reads a whole step to count its targets if that has so many numbers at most, which
+takes a few milliseconds. In a larger step the estimate is good."""
+_REMEMBERED = 100
+"""An estimate follows so many of the island's steps."""
+
+
+class Weighing:
+    """The weights of one training. `size` is the island's, as a fraction of the largest's."""
+
+    def __init__(self, data: TrainerData, size: float) -> None:
+        self._data, self._size = data, size
+        self._means: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_REMEMBERED))
+        self._generators: list[Any] | None = None
+        self._is_cheap = False
+
+    def weight(self, drawn: Drawn, step: Step, verdict: Verdict) -> float:
+        """Returns `Batch.weight`. A step with more samples than alone still counts as one."""
+        if not drawn.shape.index:
+            self._first = drawn
+        fraction, given = step.samples / step.whole, self._data.arguments
+        if step.has_own_divisors:
+            return fraction
+        if fraction == self._size == 1 and step.whole <= step.usual:
+            return 1.0
+        if verdict.rule == "sum" or not verdict.least:
+            return self._size * min(1, step.usual / step.whole)
+        weight = drawn.shape.portion * fraction * step.batches_alone
+        size, own = given["batch_size"], drawn.shape.portion * step.samples / self._processes
+        if verdict.rule == "targets" and round(own) < size:
+            targets = targets_of(drawn.batch)
+            mean = self._read(drawn, size, step, lambda batches: sum(map(targets_of, batches)))
+            mean = mean or self._estimated("batch", targets, own, size) / size
+            weight *= targets / (mean * own) if mean else 1
+        return weight
+
+    def whole(
+        self, step: Step, name: str, own: float, count: Callable[[list[Any]], float] | None = None
+    ) -> float:
+        """Returns the whole step's sum of what the island has `own` of. Call it once in a step.
+        `count` gives that sum if every process has the given batches, and may communicate."""
+        if step.samples == step.whole:
+            return own
+        mean = self._read(self._first, step.usual, step, count) if count else None
+        if mean is None:
+            return self._estimated(name, own, step.samples, step.whole)
+        return mean * step.whole / self._processes
+
+    @property
+    def _processes(self) -> int:
+        return int(self._data.arguments["data_parallel"].count)
+
+    def _read(
+        self, drawn: Drawn, span: int, step: Step, count: Callable[[list[Any]], float]
+    ) -> float | None:
+        """Returns the count for each sample of the batch or step that holds `drawn` alone, and has
+        `span` samples; None if that would be costly."""
+        if self._generators is None:
+            rows = drawn.shape.portion * step.samples / self._processes
+            self._is_cheap = gathered(elements_of(drawn.batch) * step.usual <= _MOST_READ * rows)[0]
+            self._generators = [*filter(is_seedable, reachable(self._data.holders, variables_of))]
+        if drawn.around is None or not self._is_cheap:
+            return None
+        common, own = Saved(), Saved(self._generators)
+        batches, samples = drawn.around(span)
+        common.restore()
+        own.restore()
+        return count(batches) / samples
+
+    def _estimated(self, name: str, own: float, samples: float, whole: float) -> float:
+        """The other samples have the usual mean. If the order of the data puts like samples
+        together, successive steps show how far they are like the island's own."""
+        means = self._means[name]
+        means.append(own / samples)
+        usual = fmean(means)
+        return own + (whole - samples) * (usual + _likeness(means, usual) * (means[-1] - usual))
+
+
+def _likeness(values: Sequence[float], mean: float) -> float:
+    """Returns the correlation of successive values, or 0 if that is negative."""
+    spread = sum((value - mean) ** 2 for value in values)
+    steps = sum((after - before) ** 2 for before, after in pairwise(values))
+    return max(0.0, 1 - steps * len(values) / (2 * spread * (len(values) - 1))) if steps else 0.0

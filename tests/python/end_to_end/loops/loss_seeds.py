@@ -1,0 +1,180 @@
+"""One seed draws a loss, a trainer and a batch, and compares a job's update with that alone.
+
+    python tests/python/end_to_end/loops/loss_seeds.py 0 100                  # tries many
+    python tests/python/end_to_end/loops/loss_seeds.py 7 --library trl        # explains one
+    python tests/python/end_to_end/loops/loss_seeds.py 7 --backend zero3      # on real processes
+
+With plain SGD and a tiny learning rate, an update is the sum of the steps' gradients. The job's
+must be that of the run alone, or else its first line must say what differs. To add a loss, add a
+line to a table of `loss_programs`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import itertools
+import json
+import re
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from unittest import mock
+
+if __name__ == "__main__":
+    sys.path[:0] = [str(Path(__file__).parents[2])]
+    sys.modules["torchao"] = None  # It only slows the imports.
+
+import forked
+import launched
+import loop_runs
+import numpy as np
+from loop_programs import Draw, Program, Setting
+from loss_programs import LIBRARIES, Recipe, drawn
+
+from atoll.session import data_calls
+
+_ROUNDING = 0.01
+"""The weights have 24 bits, of which an update changes the last ten or so."""
+BACKENDS = {
+    "transformers": ("ddp", "fsdp", "zero2", "zero3"),
+    "accelerate": ("ddp", "fsdp", "zero2", "zero3"),
+    "lightning": ("ddp", "fsdp"),
+}
+_ON_BACKENDS = {
+    "transformers": ("count and mean", "sum", "negatives", "fixed size"),
+    "accelerate": ("sum", "negatives", "fixed size"),
+    "lightning": ("sum", "fixed size"),  # Its sampler deals a step's rows to the processes in turn.
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """`alone` and `job` have each process's report, and `said` is the job's first line."""
+
+    choices: dict[str, str]
+    recipe: Recipe
+    alone: list[dict]
+    job: list[dict]
+    said: str
+
+    @property
+    def error(self) -> float:
+        alone, job = (np.array(reports[0]["update"]) for reports in (self.alone, self.job))
+        return float(np.linalg.norm(job - alone) / np.linalg.norm(alone))
+
+    @property
+    def faults(self) -> list[str]:
+        recipe, said, (alone, *_), (job, *_) = self.recipe, self.said, self.alone, self.job
+        is_larger, is_changed, is_short = "and not" in said, ". Parts" in said, "last step" in said
+        is_alike = not (is_larger or is_changed or is_short or "only about" in said)
+        faults = {
+            "the update differs": is_alike and self.error > _ROUNDING,
+            "the steps differ": not is_larger and job["steps"] != alone["steps"],
+            "the logged loss differs": is_alike
+            and not np.isclose(job.get("loss", 0), alone.get("loss", 0), rtol=2e-3),
+            "an exact loss is not cut": recipe.parts == "exact" and "because" in said,
+            "an exact loss is said to change": recipe.parts == "exact" and is_changed,
+            "the batch is cut": recipe.parts == "never" and "because" not in said,
+            "a step is said to be short": is_short and not (recipe.has_short_step or is_larger),
+        }
+        for name in alone.keys() & {"samples", "calls"}:
+            own, others = (sum(one[name] for one in reports) for reports in (self.job, self.alone))
+            faults[f"the check has left {name}"] = own != others and not recipe.has_short_step
+        return [text for text, is_found in faults.items() if is_found]
+
+    def __str__(self) -> str:
+        choices = ", ".join(f"{name}={value}" for name, value in self.choices.items())
+        return f"{choices}\n    {self.said}\n    off by {self.error:.2%}. {'; '.join(self.faults)}"
+
+
+def reports_in(root: Path, *, is_job: bool) -> list[dict]:
+    paths = (path for path in root.glob("*/report-*") if (path.parent.name != "alone") == is_job)
+    return [json.loads(path.read_text()) for path in sorted(paths)]
+
+
+def run(library: str, seed: int | None, given: dict[str, str] | None = None) -> Outcome:
+    """Runs both in memory. `given` fixes choices; without a seed all others are the plain ones."""
+    draw = Draw(None if seed is None else f"{library} {seed}", given or {})
+    recipe = drawn(library, draw)
+    program = Program(text=recipe.text, is_shuffled=False)
+    setting, said = Setting(islands=recipe.islands, faults=(), method=""), []
+
+    def described(*arguments, real=data_calls.described):
+        said.append(real(*arguments))
+        return said[-1]
+
+    with (
+        tempfile.TemporaryDirectory(dir=loop_runs.IN_MEMORY) as folder,
+        mock.patch.object(data_calls, "described", described),
+    ):
+        loop_runs.alone(program, root := Path(folder))
+        errors = [trace.error for trace in loop_runs.in_job(program, setting, root, 0)]
+        assert not any(errors), (draw.unusual, errors)
+        alone, job = reports_in(root, is_job=False), reports_in(root, is_job=True)
+    gc.collect()
+    gc.freeze()  # An island searches the heap for its schedule.
+    return Outcome(choices=draw.unusual, recipe=recipe, alone=alone, job=job, said=said[0])
+
+
+def run_on(backend: str, library: str, seed: int, root: Path) -> list[Outcome]:
+    """Runs several losses on two processes, and on two islands of two."""
+    recipes, fixed = {}, {"islands": "2", "more_rows": "-", "shuffle": "-", "manual": "-"}
+    for number, loss in enumerate(_ON_BACKENDS[library]):
+        draw = Draw(f"{library} {seed}", fixed | {"loss": loss, "place": "-"})
+        recipe = drawn(library, draw, processes=2)
+        (path := root / f"script_{number}.py").write_text(recipe.text)
+        recipes[path] = draw.unusual, recipe
+    words = [Path(__file__).with_name("loss_reports.py"), backend, *recipes]
+    torchrun = ["-m", "torch.distributed.run", "--nnodes=1", "--nproc-per-node=2"]
+    torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    done = forked.run([*torchrun, *words])
+    assert done.returncode == 0, done.stdout + done.stderr
+    lines = re.findall("each step has .*", launched.run_islands(root, *words))
+    return [
+        Outcome(
+            choices=choices,
+            recipe=recipe,
+            alone=reports_in(path.with_suffix(""), is_job=False),
+            job=reports_in(path.with_suffix(""), is_job=True),
+            said=said,
+        )
+        for (path, (choices, recipe)), said in zip(recipes.items(), lines, strict=True)
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    add = parser.add_argument
+    add("first", type=int, nargs="?", help="without it, the plain program with --set's choices")
+    add("end", type=int, nargs="?", help="the first seed that is left out")
+    add("--library", choices=LIBRARIES, action="append")
+    add("--set", nargs="+", default=[], type=lambda text: text.split("=", 1), metavar="NAME=VALUE")
+    add("--backend", choices=BACKENDS["transformers"], action="append")
+    add("--all", action="store_true", help="print the sound seeds too")
+    options, failed = parser.parse_args(), 0
+    seeds = [options.first] if options.end is None else range(options.first, options.end)
+    libraries = options.library or (BACKENDS if options.backend else LIBRARIES)
+    for seed, library, backend in itertools.product(seeds, libraries, options.backend or [""]):
+        name = f"{library} {seed} {backend}"
+        try:
+            with tempfile.TemporaryDirectory() as folder:
+                real = backend and run_on(backend, library, seed, Path(folder))
+                outcomes = real or [run(library, seed, dict(options.set))]
+        except Exception as error:  # noqa: BLE001 - the program's top
+            print(f"{name}: {str(error)[-6000:]}", flush=True)
+            outcomes, failed = [], failed + 1
+        for outcome in outcomes:
+            if options.end is None:
+                print(outcome.recipe.text)
+            if outcome.faults or options.all or options.end is None:
+                print(f"{name}: {outcome}", flush=True)
+            failed += bool(outcome.faults)
+    print(f"{failed} have failed")
+    gc.unfreeze()
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
