@@ -12,7 +12,7 @@ from statistics import fmean
 
 import torch
 from torch import nn
-from torch.nn import functional as F  # noqa: N812
+from torch.nn import functional as F
 
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.loaders import TrainerData

@@ -62,6 +62,7 @@ class Cut:
         least: Otherwise a batch has a multiple of this many samples.
         noun: What a sample is.
         verdict: What a check has found, which may ask for larger parts.
+        differs: Sentences on what the trainer computes otherwise if islands share a step.
     """
 
     is_free: bool = False
@@ -69,6 +70,7 @@ class Cut:
     least: int = 1
     noun: str = "samples"
     verdict: Verdict | None = None
+    differs: tuple[str, ...] = ()
 
     def grain(self, batch_size: int, accumulate: int) -> int:
         """Returns `Plan.grain` for a process that has these batches alone."""
@@ -126,6 +128,7 @@ def _differences(
         if verdict.rule == "targets" and own.parts > 1:
             how = ", whose targets weigh only about as they do in the whole"
         yield f"A process's batch has as few as {max(1, smallest)} of its {alone}{how}"
+    yield from cut.differs
     if verdict.change:
         yield f"Parts of {verdict.least} change a batch's loss by {verdict.change:.2%}"
     last = (own.samples - division.dropped(own.samples)) % division.size if own.verdict else 0

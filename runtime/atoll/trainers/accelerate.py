@@ -326,6 +326,7 @@ class IslandLoader:
         rounds.enter(0)
         accelerator.step = 0  # A resumed round begins with a whole optimizer step.
         self._overrides.wrap(accelerator, "backward", self._backward)
+        self._overrides.wrap(accelerator, "clip_grad_norm_", rounds.clip)
         self._overrides.wrap(accelerator, "end_training", self._end_training)
         self._overrides.wrap(self._optimizer, "step", self._step)
 

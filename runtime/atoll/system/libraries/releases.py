@@ -117,7 +117,7 @@ LIGHTNING = Library(
         "loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher _can_stop_early _skip_backward",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped "
         "_num_ready_batches_reached _should_check_val_epoch _should_check_val_fx "
-        "_accumulated_batches_reached _get_monitor_value",
+        "_accumulated_batches_reached _get_monitor_value _build_kwargs",
         "loops.optimization.automatic:_AutomaticOptimization": "_make_zero_grad_fn",
         "loops.evaluation_loop:_EvaluationLoop": "_evaluation_step _is_sequential _build_kwargs "
         "_build_step_args_from_hook_kwargs",

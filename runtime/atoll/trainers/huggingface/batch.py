@@ -54,6 +54,7 @@ class StepBatches:
         self._fraction = 1.0  # the island's part of them, or else of the samples
         if loop.supply:
             overrides.wrap(trainer, "get_batch_samples", self._batches)
+            overrides.wrap(trainer.accelerator, "clip_grad_norm_", loop.clip)
         divides = loop.supply and loop.supply.divides
         if divides and any(map(_acts_before_steps, trainer.callback_handler.callbacks)):
             overrides.wrap(trainer.callback_handler, "on_step_begin", self._on_step_begin)

@@ -110,6 +110,7 @@ class AtollCallback(TrainerCallback):
             max_steps=state.max_steps if args.ignore_data_skip and state.global_step else None,
             data=_data_of(trainer, loader),
             trial=trial_of(trainer, caller.get("model", trainer.model_wrapped)),
+            clips=bool(args.max_grad_norm),
             start=Start(step=state.global_step, epoch=epoch, stored=stored, skipped=skipped),
             schedules=partial(schedules_of, trainer),
             keep=epochs.trl.keep,

@@ -185,6 +185,7 @@ class _Fit:
             max_steps=max(0, trainer.max_steps) or None,
             data=_data_of(trainer),
             trial=trial_of(trainer),
+            clips=bool(trainer.gradient_clip_val),
             start=_start_of(trainer, stored),
             schedules=self._schedules,
             kept=kept,

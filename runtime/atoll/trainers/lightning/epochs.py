@@ -13,6 +13,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, assert_never
 
+import torch
+
 from atoll.trainers.lightning.classes import DataFetcher
 from atoll.trainers.loaders import draw_as
 from atoll.trainers.loop.records import Batch, EpochEnded, Position, Restored, Step, Stopped, Supply
@@ -125,6 +127,7 @@ class Epochs:
         wrap(self._loop, "_should_check_val_fx", self._validates)
         wrap(self._loop.automatic_optimization, "_make_zero_grad_fn", self._zeroing)
         wrap(self._trainer.strategy, "backward", self._backward)
+        wrap(self._trainer.precision_plugin, "clip_grad_by_norm", self._clip)
         if supply.is_stream and self._interval == 1.0:  # It may be longer.
             self._overrides.set(self._trainer, "val_check_batch", math.inf)
 
@@ -211,6 +214,13 @@ class Epochs:
         divisions = 1 + trainer.strategy.handles_gradient_accumulation
         factor = self._batch.factor * (self._accumulate / self._alone) ** divisions
         return backward(loss if factor == 1 else loss * factor, *args, **kwargs)
+
+    def _clip(self, clip: Callable[..., None], optimizer: Any, clip_val: float) -> None:
+        if self._batch.step.share == 1:
+            return clip(optimizer, clip_val)
+        parameters = self._trainer.precision_plugin.main_params(optimizer)
+        self._job.clip(torch.nn.utils.clip_grad_norm_, parameters, clip_val)
+        return None
 
     def _after_batch(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Surrounds Lightning's first call after the optimizer's step."""

@@ -28,7 +28,8 @@ def trial_of(trainer: Trainer) -> Trial:
             meanwhile.set(strategy, "backward", stop_at)
             meanwhile.set(strategy, "optimizer_step", lambda _, closure, *__, **___: closure())
             dummy = classes("loggers.logger:DummyLogger")[0]
-            meanwhile.set(trainer, "_loggers", [dummy() for _ in trainer.loggers])
+            meanwhile.callback(setattr, trainer, "loggers", trainer.loggers)
+            trainer.loggers = [dummy() for _ in trainer.loggers]
         else:
             module.on_train_start()
             module.on_train_epoch_start()

@@ -72,6 +72,9 @@ class Driver:
     ) -> None:
         engine, session = self.engine, self._session
         data, steering = joining.for_job(engine, choice, data, self._drawn)
+        if training.clips:
+            differs = (*steering.cut.differs, "The gradient is clipped by an estimate of its norm")
+            steering = replace(steering, cut=replace(steering.cut, differs=differs))
         feeding = self.feeding = Feeding(session, data, steering)
         if steering.follows_loader:
             session.draws.wait_for_others(lambda: engine.islands == 1)

@@ -273,6 +273,18 @@ class JobLoop:
             return None
         return feeding.weighing.whole(self.last_step, "targets", own, count)
 
+    def clip(
+        self, clip: Callable[..., Any], parameters: Any, max_norm: float, *more: Any, **named: Any
+    ) -> Any:
+        """Surrounds a function like torch's `clip_grad_norm_`, for an island's part of a step."""
+        feeding, step = self._driver.feeding, self.last_step
+        if feeding is None or step.share == 1 or self._deepspeed or max_norm == math.inf:
+            return clip(parameters, max_norm, *more, **named)
+        parameters = [parameters] if hasattr(parameters, "grad") else [*parameters]
+        norm = clip(parameters, math.inf, *more, **named)
+        feeding.weighing.clip(step, parameters, max_norm, norm)
+        return norm
+
     def before_step(self) -> None:
         """Moves the schedules. `records` calls it before the first batch of each step."""
         if self.supply is None:

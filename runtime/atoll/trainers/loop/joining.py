@@ -101,6 +101,7 @@ class Training:
             cannot know. They are the job's length unless `epochs` is given.
         data: Its data, or the reason why it keeps its own loader.
         trial: Lets a check compute its loss. Without one, its batch is cut as `data` allows.
+        clips: Whether it is known to clip its gradient.
         max_steps: Ends a job of `epochs` early.
         schedules: Returns those of the moment. Joiners copy the ones that follow a metric.
         wrappers: The objects around those schedules that a script's own loop holds.
@@ -117,6 +118,7 @@ class Training:
     steps: float
     data: TrainerData | str = ""
     trial: Trial | None = None
+    clips: bool = False
     epochs: float | None = None
     max_steps: int | None = None
     start: Start = field(default_factory=Start)

@@ -15,6 +15,8 @@ from itertools import pairwise
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from atoll.data.generators import Saved, is_seedable, reachable
 from atoll.data.tokens import elements_of, targets_of
 from atoll.restoring.frames import variables_of
@@ -31,6 +33,8 @@ _MOST_READ = 1 << 15
 takes a few milliseconds. In a larger step the estimate is good."""
 _REMEMBERED = 100
 """An estimate follows so many of the island's steps."""
+_NORMS = 7
+"""The median of so many steps' norms ignores a spike, and follows a fall within four steps."""
 
 
 class Weighing:
@@ -41,6 +45,7 @@ class Weighing:
         self._means: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_REMEMBERED))
         self._generators: list[Any] | None = None
         self._is_cheap = False
+        self._norms = deque[torch.Tensor](maxlen=_NORMS)
 
     def weight(self, drawn: Drawn, step: Step, verdict: Verdict) -> float:
         """Returns `Batch.weight`. A step with more samples than alone still counts as one."""
@@ -73,6 +78,15 @@ class Weighing:
         if mean is None:
             return self._estimated(name, own, step.samples, step.whole)
         return mean * step.whole / self._processes
+
+    def clip(self, step: Step, parameters: list[Any], most: float, norm: Any) -> None:
+        """Clips gradients of this `norm` as if the other islands' had the usual one. Clipped by its
+        own alone, a small part of the step's gradient would count as much as a large one."""
+        norm = (norm.full_tensor() if hasattr(norm, "full_tensor") else norm).float()
+        self._norms.append(norm.where(norm.isfinite(), torch.nan))  # A scaler skips such a step.
+        usual = torch.stack([*self._norms]).nanmedian()
+        whole = (step.share * norm.square() + (1 - step.share) * usual.square()).sqrt()
+        torch.nn.utils.clip_grads_with_norm_(parameters, most, whole)
 
     @property
     def _processes(self) -> int:

@@ -26,13 +26,13 @@ if __name__ == "__main__":
     sys.path[:0] = [str(Path(__file__).parents[2])]
     sys.modules["torchao"] = None  # It only slows the imports.
 
-import forked
-import launched
 import loop_runs
 import numpy as np
 from loop_programs import Draw, Program, Setting
 from loss_programs import LIBRARIES, Recipe, drawn
 
+import forked
+import launched
 from atoll.session import data_calls
 
 _ROUNDING = 0.01
