@@ -477,7 +477,7 @@ def round_batches(
     counts = [own_plan.batches_in(end - begin) for begin, end in steps]
     shapes, batches, own = [], [], []
     for number, (step, count) in enumerate(zip(steps, counts, strict=True)):
-        cut = _batches_of(step, count, rank, group)
+        cut = _batches_of(step, count, rank, group, own_plan.grain if own_plan.is_free else 1)
         for index, (whole, mine) in enumerate(cut):
             portion = (whole[1] - whole[0]) / ledgers.count(span for span, _ in cut)
             shapes.append(StepShape(step[1] - step[0], count, index, number, len(steps), portion))
@@ -557,15 +557,15 @@ def wait_if_short(method: RoundMethod, *, is_whole: bool) -> None:
 
 
 def _batches_of(
-    step: ledgers.Span, count: int, rank: DataRank, group: int
+    step: ledgers.Span, count: int, rank: DataRank, group: int, grain: int = 1
 ) -> list[tuple[ledgers.Span, ledgers.Span]]:
     """Returns the island's `count` batches of a step, each with this process's part of it."""
-    ranks = rank.count
+    ranks, unit = rank.count, rank.count * grain
     if group and step[1] - step[0] >= count * ranks:
         parts = groups_in(*step, count * ranks, group)
-    elif not (step[1] - step[0]) % ranks:  # The processes then get equally many of each batch.
-        rows = micro_batches(0, (step[1] - step[0]) // ranks, count)
-        batches = [(step[0] + begin * ranks, step[0] + end * ranks) for begin, end in rows]
+    elif not (step[1] - step[0]) % unit:  # The processes then get equally many of each batch.
+        units = micro_batches(0, (step[1] - step[0]) // unit, count)
+        batches = [(step[0] + begin * unit, step[0] + end * unit) for begin, end in units]
         parts = [part(*batch, index, ranks) for batch in batches for index in range(ranks)]
     else:
         batches = micro_batches(*step, count, least=ranks)

@@ -217,11 +217,16 @@ class _Parts:
         return most // plan.unit
 
     def _give(self, at: int, units: int) -> int:
-        """Only a site's last samples make a smaller unit."""
+        """Only a site's last samples make a smaller unit. If the loss needs several samples, a
+        single one goes to an island that has others."""
         taker = self._takers[at]
         samples = min(units * taker.plan.unit, self._rooms[taker.site])
         is_full = not taker.plan.is_free and self._step[at] + samples > taker.plan.size
-        if samples > self._rest or is_full:
+        needs_more = (
+            taker.plan.verdict and 1 < taker.plan.grain < taker.plan.size // taker.plan.parts
+        )
+        is_single = samples < 2 * taker.plan.processes and not self._step[at] and any(self._step)
+        if samples > self._rest or is_full or (needs_more and is_single and self._has_all):
             return 0
         self._step[at] += samples
         self._loads[at] += samples << 16

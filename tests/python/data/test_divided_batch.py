@@ -223,6 +223,12 @@ def test_the_opening_line_says_what_differs_from_the_script_alone(cut, accumulat
     assert described(Job(plan, peers(2)).ledger, plan, cut, names) == said
 
 
+def test_no_island_gets_only_a_passs_last_sample_if_the_loss_needs_more():
+    plan = plan_of(13, 8, 1, cut=Cut(is_free=True, verdict=Verdict(least=4)))
+    shares = Job(replace(plan, steps=2, verdict=str(Verdict(least=4))), peers(2)).ledger.shares
+    assert sorted(share.sizes for share in shares) == [(4,), (4, 5)]
+
+
 def test_a_batch_of_one_is_named_in_the_singular():
     nouns = "samples", "sequences for each process", "batches for each process"
     said = [Cut(noun=noun).counted(1) for noun in nouns]

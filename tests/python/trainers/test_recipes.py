@@ -198,6 +198,17 @@ def test_a_trainer_whose_loss_compares_samples_keeps_its_batches():
     assert job.sizes == [8] * 12
 
 
+def test_a_joiner_and_a_restarted_job_keep_the_verdict():
+    def after_restart(trainer, island):  # A second check would now allow any cut.
+        island.recipe = replace(island.recipe, compares=30 * (not island.notes.batches))
+
+    recipe = Recipe(library="transformers", accumulate=3, epochs=2, change=after_restart)
+    job = on_islands(recipe, 2, Fault(kind="join", at=3), Fault(kind="crash", at=9))
+    assert len(job.ends) == 3
+    owns = (own for step in job.batches.values() for own in step.values())
+    assert {len(batch) for own in owns for batch in own} == {4}
+
+
 def losses_of(end):
     return {one["step"]: one["loss"] for one in end["state"].log_history if "loss" in one}
 

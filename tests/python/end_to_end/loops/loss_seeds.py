@@ -15,7 +15,9 @@ import argparse
 import gc
 import itertools
 import json
+import os
 import re
+import socket
 import sys
 import tempfile
 from dataclasses import dataclass
@@ -35,13 +37,15 @@ import forked
 import launched
 from atoll.session import data_calls
 
-_ROUNDING = 0.01
+ROUNDING = 0.01
 """The weights have 24 bits, of which an update changes the last ten or so."""
 BACKENDS = {
     "transformers": ("ddp", "fsdp", "zero2", "zero3"),
     "accelerate": ("ddp", "fsdp", "zero2", "zero3"),
     "lightning": ("ddp", "fsdp"),
 }
+_IMPORTED = ("transformers.trainer", "transformers.models.llama.modeling_llama", "lightning")
+_IMPORTED += ("trl.trainer.grpo_trainer",)  # The trainers' tests have this server already.
 _ON_BACKENDS = {
     "transformers": ("count and mean", "sum", "negatives", "fixed size"),
     "accelerate": ("sum", "negatives", "fixed size"),
@@ -70,7 +74,7 @@ class Outcome:
         is_larger, is_changed, is_short = "and not" in said, ". Parts" in said, "last step" in said
         is_alike = not (is_larger or is_changed or is_short or "only about" in said)
         faults = {
-            "the update differs": is_alike and self.error > _ROUNDING,
+            "the update differs": is_alike and self.error > ROUNDING,
             "the steps differ": not is_larger and job["steps"] != alone["steps"],
             "the logged loss differs": is_alike
             and not np.isclose(job.get("loss", 0), alone.get("loss", 0), rtol=2e-3),
@@ -127,11 +131,16 @@ def run_on(backend: str, library: str, seed: int, root: Path) -> list[Outcome]:
         (path := root / f"script_{number}.py").write_text(recipe.text)
         recipes[path] = draw.unusual, recipe
     words = [Path(__file__).with_name("loss_reports.py"), backend, *recipes]
-    torchrun = ["-m", "torch.distributed.run", "--nnodes=1", "--nproc-per-node=2"]
-    torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-    done = forked.run([*torchrun, *words])
-    assert done.returncode == 0, done.stdout + done.stderr
-    lines = re.findall("each step has .*", launched.run_islands(root, *words))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        env = os.environ | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    env |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
+    command, imported = [sys.executable, *map(str, words)], (*forked.TRAINING, *_IMPORTED)
+    alone = [
+        forked.Popen(command, env=env | {"RANK": rank, "LOCAL_RANK": rank}, imported=imported)
+        for rank in "01"
+    ]
+    assert [process.wait() for process in alone] == [0, 0]
+    lines = re.findall("each step has .*", launched.run_islands(root, *words, imported=imported))
     return [
         Outcome(
             choices=choices,

@@ -1,0 +1,57 @@
+"""A job's update is the recipe's, or its first line says what differs. See `loss_seeds.py`."""
+
+import loss_seeds
+import pytest
+from loss_programs import LIBRARIES
+
+EXACT = {
+    "a sum, on shares that take turns": ("lightning", {"loss": "sum", "islands": 3}),
+    "a mean over targets": ("lightning", {"loss": "token mean"}),
+    "a sum in a script's loop": ("accelerate", {"loss": "sum", "accumulate": 3}),
+    "negatives in a script's loop": (
+        "accelerate",
+        {"loss": "negatives", "accumulate": 4, "islands": 3},
+    ),
+    "a short last step": ("accelerate", {"accumulate": 3, "more_rows": 4}),
+    "the step's count beside a mean": (
+        "transformers",
+        {"loss": "count and mean", "accumulate": 2, "islands": 3},
+    ),
+}
+SEEDS = 40
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", EXACT)
+def test_the_update_is_that_of_the_run_alone(name):
+    library, choices = EXACT[name]
+    pytest.importorskip(library)
+    outcome = loss_seeds.run(library, None, {key: str(value) for key, value in choices.items()})
+    assert outcome.error < loss_seeds.ROUNDING, str(outcome)
+    assert not outcome.faults, str(outcome)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_job_has_the_recipes_loss_or_says_what_differs(library, seed):
+    pytest.importorskip("transformers" if library == "models" else library)
+    outcome = loss_seeds.run(library, seed)
+    assert not outcome.faults, str(outcome)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("library", "backend", "seed"),
+    [
+        pytest.param(*case, seed, marks=pytest.mark.full(share=seed))
+        for seed, case in enumerate(
+            (library, backend) for library, own in loss_seeds.BACKENDS.items() for backend in own
+        )
+    ],
+)
+def test_so_it_is_on_every_backend(library, backend, seed, tmp_path):
+    pytest.importorskip("deepspeed" if backend.startswith("zero") else library)
+    for outcome in loss_seeds.run_on(backend, library, seed, tmp_path):
+        assert not outcome.faults, str(outcome)
