@@ -74,7 +74,7 @@ def test_a_batch_stays_whole_with_a_reason(loss, why):
 def test_a_loss_that_compares_samples_only_once_the_model_has_moved_stays_whole():
     nn.init.zeros_((model := network())[-1].weight)
     nn.init.zeros_(model[-1].bias)
-    assert verdict_on(lambda out, y: out.sum(0).square().sum() / len(y), 8, model).least == 0
+    assert verdict_on(lambda out, y: (-out.mean()).relu() * len(y) ** 2, 8, model).least == 0
 
 
 def test_a_loss_that_needs_autograd_gets_it():

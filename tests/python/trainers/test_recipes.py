@@ -198,6 +198,15 @@ def test_a_trainer_whose_loss_compares_samples_keeps_its_batches():
     assert job.sizes == [8] * 12
 
 
+@pytest.mark.parametrize(("of_a", "of_b"), [(30, 0), (0, 30)])
+def test_islands_that_measure_otherwise_follow_one_verdict(of_a, of_b):
+    recipe = Recipe(library="transformers", epochs=1, compares=of_a, of_b={"compares": of_b})
+    job = on_islands(recipe, 2)
+    sizes = [{len(batch) for batch in own} for own in job.batches[6].values()]
+    assert sizes in ([{2}, {2}], [{4}, {4}])
+    assert set(job.rows.values()) == {1}
+
+
 def test_a_joiner_and_a_restarted_job_keep_the_verdict():
     def after_restart(trainer, island):  # A second check would now allow any cut.
         island.recipe = replace(island.recipe, compares=30 * (not island.notes.batches))

@@ -95,14 +95,14 @@ class StepBatches:
         count = _counted(self._trainer, batches)
         return 0 if count is None else _number(count)
 
-    def training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *more: Any) -> Any:
+    def training_step(self, step: Callable[..., Any], model: Any, *more: Any) -> Any:
         """Computes a batch's loss with the divisors of the whole step, and scales its gradient.
         Returns that loss as a part of the island's mean."""
         trainer, batch = self._trainer, self.drawn.popleft() if self.drawn else None
         if batch is None or batch.step.batches is None:
-            return step(model, inputs, *more)
+            return step(model, *more)
         if self._whole is not None and (self._fraction, batch.weight) != (1, 1):
-            more = (_like(more[0], round(self._whole) * batch.weight), *more[1:])
+            more = (more[0], _like(more[1], round(self._whole) * batch.weight), *more[2:])
         losses: list[torch.Tensor] = []
 
         def scaled(backward: Callable[..., None], loss: torch.Tensor, **options: Any) -> None:
@@ -114,7 +114,7 @@ class StepBatches:
                 meanwhile.set(trainer.args, "gradient_accumulation_steps", self._alone)
                 meanwhile.set(trainer, _DIVISOR, batch.step.batches_alone)
             meanwhile.wrap(trainer.accelerator, "backward", scaled)
-            loss = step(model, inputs, *more)
+            loss = step(model, *more)
         if not (losses or self.drawn) and batch.factor != 1:  # It has called backward by itself.
             for parameter in model.parameters():
                 if parameter.grad is not None:
@@ -133,7 +133,6 @@ class StepBatches:
 def trial_of(trainer: Any, wrapped: torch.nn.Module) -> Trial:
     """Runs `training_step` on the model as the Trainer has wrapped it, up to the backward pass."""
     accumulate, counts = trainer.args.gradient_accumulation_steps, list[Any]()
-    model = unwrapped_if_alone(wrapped)
 
     def prepare(meanwhile: Overrides, is_second_try: bool) -> Run:
         meanwhile.set(trainer.accelerator, "backward", stop_at)
@@ -146,9 +145,9 @@ def trial_of(trainer: Any, wrapped: torch.nn.Module) -> Trial:
             counts.append(_counted(trainer, [inputs]))
         (count,) = counts
         count = count if count is None else _like(count, _number(count) * accumulate * weight)
-        trainer.training_step(model, inputs, count)
+        trainer.training_step(unwrapped_if_alone(wrapped), inputs, count)
 
-    has_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+    has_count = any(map(vars(trainer).get, ("model_accepts_loss_kwargs", "compute_loss_func")))
     holders = trainer, trainer.state, trainer.control
     return Trial(prepare=prepare, holders=lambda: holders, has_count=has_count)
 

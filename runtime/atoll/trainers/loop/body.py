@@ -9,6 +9,7 @@ Thread: the user's.
 from __future__ import annotations
 
 import ast
+import contextlib
 import inspect
 import linecache
 from types import FrameType
@@ -27,7 +28,9 @@ class Body:
             frame = frame.f_back
         self._globals, self._file = frame.f_globals, frame.f_code.co_filename
         source = "".join(linecache.getlines(self._file, self._globals))
-        loops = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.For))
+        loops: list[ast.For] = []
+        with contextlib.suppress(SyntaxError):  # The file has changed.
+            loops = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.For)]
         at = frame.f_lineno
         self._loop = next((n for n in loops if n.lineno <= at <= (n.iter.end_lineno or 0)), None)
         known = self._globals | frames.parts_of(frame)

@@ -93,13 +93,13 @@ class Driver:
     def _open(self, feeding: Feeding, training: Training) -> None:
         engine, session, count, data = self.engine, self._session, self.count, feeding.data
         roster, trial = engine.method.ledger.roster, training.trial
-        is_cut = feeding.supply.divides and not (data.cut.why_whole or data.repeats > 1)
-        if is_checked := is_cut and trial is not None and not data.shaped:
-            if roster is None and trial is not None:
-                with session.working("checking the loss"):
-                    feeding.follow(cutting.checked(training.model, data, trial))
-            elif roster is not None:
-                feeding.follow(_verdict_of(roster))
+        can_cut = feeding.supply.divides and not (data.cut.why_whole or data.shaped)
+        is_checked = can_cut and data.repeats == 1 and trial is not None
+        if is_checked and roster is not None:
+            feeding.follow(_verdict_of(roster))
+        elif is_checked and trial is not None:
+            with session.working("checking the loss"):
+                feeding.follow(cutting.checked(training.model, data, trial))
         before = roster.steps_before if roster else engine.progress.done.steps
         # Nobody knows which samples those steps have used.
         is_apart = count.planned and before and not engine.progress.earlier.is_in_ledger
@@ -110,8 +110,9 @@ class Driver:
         self.count = count
         self.draw()
         if (roster := engine.method.ledger.roster) is not None:
-            if is_checked and feeding.verdict != _verdict_of(roster):  # Another site's has won.
-                feeding.follow(_verdict_of(roster))
+            own, common = feeding.verdict, _verdict_of(roster)
+            if is_checked and (own.least, own.rule) != (common.least, common.rule):
+                feeding.follow(common)  # Another island has measured otherwise.
                 feeding.open(self.count)
                 self.draw()
             self._fit_to_sites(feeding, roster)
