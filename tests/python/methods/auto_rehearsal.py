@@ -25,14 +25,13 @@ def rehearse(
     """Yields each round's settings. `steps_s` is by island, `exchange_s` by codec, and the bytes
     `served` to joiners by round. `goal` returns the length that the loop has announced after so
     many steps. A step has one sample on each island. A round costs the first one `own_s`."""
-    progress_state, last_s = (
-        state.ProgressState(plans=(state.RoundPlan(round=0, changed=policy.first),)),
-        0.0,
-    )
+    progress_state, last_s = state.ProgressState(plans=policy.first_plans), 0.0
     for round_ in count():
         if progress_state.done.steps >= steps:
             return
         yield (now := progress_state.plan_of(round_).changed)
+        if round_ == 1 and now["delay_steps"] and policy.largest < 1:
+            last_s = 0.0  # The last fragments have yet to arrive for the first time.
         timing = Timing("", 0.0, last_s, len(steps_s) ** -0.5, served_bytes=served(round_))
         taken = [
             now.get(SLOW, {}).get(f"island-{n}", now["sync_every"]) for n in range(len(steps_s))

@@ -817,6 +817,41 @@ def test_only_overlapped_fragments_take_turns(delay_steps):
     assert [len(launched[round_]) for round_ in (1, 2, 3)] == [1 + 3 * delay_steps] * 2 + [1]
 
 
+def ops_by_round(make, read, **end):
+    """Returns what `read` says of an engine before each step of each round."""
+    seen = {}
+
+    def note(job, island, round_, step):
+        if island.name == "a":
+            seen.setdefault(round_, []).append(read(island.method.rounds))
+
+    run_job(make, founders=2, on_step=note, **{"rounds": None, **end})
+    return seen
+
+
+@pytest.mark.in_memory
+def test_a_blocking_round_waits_for_its_exchange_only_if_the_next_one_blocks(tmp_path):
+    plans = [{**AutoPolicy().first, "round": 2}, {**AutoPolicy().first, "round": 3, **LATE}]
+    (tmp_path / "record").write_text("\n".join(map(json.dumps, plans)))
+    make = partial(atoll.Auto, replay=tmp_path / "record")
+    in_flight = ops_by_round(make, lambda rounds: len(rounds.in_flight), rounds=4)
+    assert in_flight == {0: [0], 1: [0], 2: [0], 3: [1, 1, 0, 0]}
+
+
+@pytest.mark.in_memory
+def test_fragments_overlap_before_an_exchange_has_been_timed():
+    make = partial(atoll.Auto, fragments=4)
+    in_flight = ops_by_round(make, lambda rounds: len(rounds.in_flight), limits={"steps": 100})
+    assert all(len(in_flight[round_]) > 1 and any(in_flight[round_]) for round_ in (1, 2, 3))
+
+
+@pytest.mark.in_memory
+def test_fragments_leave_only_once_in_the_last_round_of_a_run_in_epochs():
+    make = partial(atoll.Auto, sync_every=8, delay_steps=1, fragments=4)
+    launched = ops_by_round(make, lambda rounds: rounds.launched, epochs=1, data=[0.0] * 256)
+    assert [len({*launched[round_]}) for round_ in (2, 3)] == [4, 1]
+
+
 def test_a_missed_mean_in_two_bits_is_replayed_in_two_bits():
     mean, wire = torch.randn(1 << 16), torch.empty(68 << 8, dtype=torch.uint8)
     encoded.encode("two_bit", mean, wire)

@@ -15,7 +15,7 @@ from scripts_in_threads import run_islands
 
 pytestmark = pytest.mark.processes
 
-GOLDEN = "601be48151fd43401e0e65ac6218e27a"
+GOLDEN = "94818c489eca3f61c1957f2c5af8c6e7"
 NUMBERS = torch.arange(64 * 256).view(64, 256)
 
 

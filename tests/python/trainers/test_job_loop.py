@@ -73,6 +73,14 @@ def test_islands_end_a_stream_in_one_round_if_only_one_saves_at_its_end(saver):
     assert ends["a"] == ends["b"]
 
 
+@pytest.mark.parametrize(("epochs", "rounds"), [(1, 2), (2, 5)])
+def test_no_empty_round_follows_the_last_epoch(epochs, rounds):
+    """An epoch has two rounds. Only an empty one after it shows that no share has returned."""
+    sizes, ends = trained([*range(32)], {"steps": 0, "epochs": epochs}, sync_every=4, delay_steps=2)
+    assert sizes == [4] * 8 * epochs
+    assert ends == {"a": rounds, "b": rounds}
+
+
 def test_the_last_step_lends_nothing_to_one_that_the_jobs_end_cuts_off():
     """A pass has six steps of four samples, and one of a sample, which two islands cannot share."""
     sizes, _ = trained([*range(25)], {"steps": 13}, sync_every=2)

@@ -31,6 +31,8 @@ islands divide, in place of the steady gain."""
 LEAD = "lead"
 """A policy may add this setting: a factor on what an island sends in two bits, which makes up for
 the part of a Delta that they drop. Error feedback takes any excess back."""
+WHOLE = "whole"
+"""A policy may add this setting: the fragments all wait for the end of the round."""
 HOLDS_AT_ZERO = "holds_at_zero"
 """An exchange may add this setting to an op: a mean of 0 says that no island has changed the
 number, so the outer step must not move it."""

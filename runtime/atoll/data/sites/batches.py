@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from atoll import errors
 from atoll.data import batches as sized
 from atoll.data import ledger as ledgers
-from atoll.data.agreement import AgreedShare, DataSession, Topic, first_value
+from atoll.data.agreement import AgreedShare, DataSession, Gather, Topic, first_value
 from atoll.data.batch_cut import Cut
 from atoll.data.content import Content
 from atoll.data.records import Drawn, RoundBegins
@@ -150,6 +150,8 @@ class SiteBatches:
         claimed_at, looked_at = source.cursor.comebacks(), None
         while True:
             is_done = method.has_reached_limit()  # A trainer may set one in mid-run.
+            if steering.is_trainers and not is_done:
+                is_done = _has_ended_passes(method, limits, gather)
             if claimed_at != source.cursor.comebacks():
                 self.answer(method, claim=claim, given_up=())
                 claimed_at = source.cursor.comebacks()
@@ -298,6 +300,17 @@ class SiteBatches:
             with session.working("waiting for a site"):
                 while awaited():
                     time.sleep(_POLL_INTERVAL_S)
+
+
+def _has_ended_passes(method: SiteMethod, limits: sized.Limits, gather: Gather) -> bool:
+    """Spares a job the empty round after its last pass, unless a share has returned."""
+    ledger = method.ledger
+    shares = ledger.ahead if method.running > method.round else ledger.shares
+    is_empty = ledger.plan is not None and not any(share.spans for share in shares)
+    if not first_value(is_empty and limits.reached(0, method.data_epoch + 1), gather):
+        return False
+    method.wait_for_ops()
+    return limits.reached(0, method.ledger.epoch)
 
 
 def _has_more(method: SiteMethod, roster: Roster, site: int) -> bool:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from atoll.control.progress.state import ProgressState, RoundPlan
+from atoll.control.progress.state import ProgressState
 from atoll.model.tensors import parameters_of
 from atoll.storage.checkpoint.pieces import whole_numel
 from atoll.training.job.policy_controller import PolicyController
@@ -42,8 +42,8 @@ class AutoController(PolicyController):
         parameters = max(gather(sum(map(whole_numel, parameters_of(model).values()))))
         policy = replace(policy, parameters=parameters, samples=partial(_samples_of_pass, shared))
         # The state of a job that has begun replaces both when the island joins.
-        shared.plan(ProgressState(plans=(RoundPlan(round=0, changed=policy.first),), rules=rules))
-        shared.assign(replace(shared.ledger, steps=(policy.first["sync_every"],) * 2))
+        shared.plan(planned := ProgressState(plans=policy.first_plans, rules=rules))
+        shared.assign(replace(shared.ledger, steps=tuple(planned.steps_of(at, 1) for at in (0, 1))))
         device = shared.layout.fragments[0].device
         super().__init__(shared, tally, policy=policy, device=device, has_quorum=policy.has_quorum)
         self.policy, self.total_steps = policy, int(steps or 0)

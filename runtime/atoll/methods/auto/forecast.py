@@ -5,13 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from atoll.control.progress.settings import Settings
 from atoll.methods.auto import recipe
 from atoll.methods.auto import token_factor as law
 
 _BLIND_ROUNDS = 3
-"""These rounds of one step are planned before an exchange has been timed."""
+"""These rounds are planned before an exchange has been timed, and one more with fragments."""
+_UNTIMED_STEPS = 3.0
+"""Until then fragments are taken to need so many steps. A model that has them is too large for an
+exchange at every step, and the loop would wait for two whole ones only to learn that."""
 _MOMENTS = 200
 """Later the rules are evaluated about this many times in a run."""
 _OP_S = 0.007
@@ -23,11 +27,17 @@ Stretch = tuple[Settings, int]
 """The settings of some rounds in a row, and their number."""
 
 
+def untimed_steps(largest: float) -> float:
+    """Returns the duration of an exchange by which the first rounds are planned."""
+    return _UNTIMED_STEPS * (largest < 1)
+
+
 def stretches(run: recipe.Situation, given: Settings) -> Iterator[Stretch]:
     """Yields the rounds of a run, whatever its `step`."""
     step, round_ = 0, 0
     while step < run.length:
-        exchange = run.exchange_steps * (round_ >= _BLIND_ROUNDS)
+        is_timed = round_ >= _BLIND_ROUNDS + (run.fragments > 1)
+        exchange = run.exchange_steps if is_timed else untimed_steps(run.largest) * (round_ > 0)
         chosen = recipe.choose(replace(run, step=step, exchange_steps=exchange), given)
         steps = chosen["sync_every"]
         stride = min(step / 8, run.length / _MOMENTS, run.length - step)
@@ -47,6 +57,11 @@ def waited_steps(rounds: Sequence[Stretch], exchange_steps: float, fragments: in
     ends = (
         exchange_steps / fragments - waited(rounds[0][0]) + exchange_steps - waited(rounds[-1][0])
     )
+    if fragments == 1:  # The last round that blocks does not wait for its own exchange.
+        pairs = pairwise(chosen for chosen, _ in rounds)
+        ends -= sum(
+            waited(first) - waited(then) for first, then in pairs if not first["delay_steps"]
+        )
     return ends + math.fsum(count * waited(chosen) for chosen, count in rounds)
 
 

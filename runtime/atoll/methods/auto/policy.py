@@ -12,8 +12,17 @@ from typing import Any
 from atoll.control.monitoring.phrases import link_rate
 from atoll.control.progress.clock import progress_of
 from atoll.control.progress.report import RoundReport, Timing
-from atoll.control.progress.settings import FRESH, QUIET, SLOW, SPEEDS, UNAIDED, WARM_UP, Settings
-from atoll.control.progress.state import ProgressState
+from atoll.control.progress.settings import (
+    FRESH,
+    QUIET,
+    SLOW,
+    SPEEDS,
+    UNAIDED,
+    WARM_UP,
+    WHOLE,
+    Settings,
+)
+from atoll.control.progress.state import ProgressState, RoundPlan
 from atoll.control.progress.work import Work
 from atoll.methods.auto import forecast, recipe
 from atoll.methods.traffic import all_reduce_bytes, codec_bits
@@ -62,13 +71,30 @@ class AutoPolicy:
 
     @property
     def first(self) -> Settings:
-        """The settings of the first rounds."""
+        """The settings of the first round."""
         plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "inner_gain": 1.0}
         unaided = {UNAIDED: True} if self.given.get("inner_gain") == 1 else {}
         blocking = {"sync_every": 1, "delay_steps": 0, "codec": recipe.COARSE}
         is_new = all(QUIET in settings for settings in islice(self.replayed.values(), 1))
         quiet = {QUIET: True} if is_new and self.is_known and "inner_gain" not in self.given else {}
         return {**blocking, **plain, **unaided, **quiet, **self.given}
+
+    @property
+    def first_plans(self) -> tuple[RoundPlan, ...]:
+        """The plans that come before any report. A round without one is like the one before."""
+        first, second = self.first, self.replayed.get(1, self.first)
+        if (untimed := self._untimed_steps) and not self.replayed:
+            now = recipe.Situation(
+                islands=2, step=1, total_steps=None, exchange_steps=untimed, largest=self.largest
+            )
+            chosen = recipe.choose(now, self.given)
+            second = {**first, **{name: chosen[name] for name in ("sync_every", "delay_steps")}}
+        plans = RoundPlan(round=0, changed=first), RoundPlan(round=1, changed=second)
+        return plans[:1] if second == first else plans
+
+    @property
+    def _untimed_steps(self) -> float:
+        return 0.0 if self.has_quorum else forecast.untimed_steps(self.largest)
 
     def choose(
         self,
@@ -139,6 +165,8 @@ class AutoPolicy:
             chosen = dict(former_auto.blended(chosen, memory, round_))
         chosen = {**chosen, **given}
         last = recipe.for_last_exchange(now, chosen, given)
+        if self.largest < 1 and total and step + chosen["sync_every"] >= total:
+            last = {**last, WHOLE: True}
         if last and round_ < memory.setdefault("ending", round_) + _ENDING_ROUNDS:
             chosen |= last
         is_timed = not self.has_quorum and self.assumed_steps is None
@@ -185,7 +213,10 @@ class AutoPolicy:
         self, now: recipe.Situation, memory: Mapping[str, Any], codec: str | None
     ) -> recipe.Situation:
         """Adds what an exchange in this codec costs in time, and in budget."""
-        now = replace(now, exchange_steps=self.exchange_steps(memory, codec, now.islands))
+        untimed = self._untimed_steps * (now.islands > 1)
+        now = replace(
+            now, exchange_steps=self.exchange_steps(memory, codec, now.islands) or untimed
+        )
         if self.has_quorum and self.largest < 1:  # Its fragments leave after different steps.
             now = replace(now, least_steps=min(now.step, math.ceil(1 / self.largest)))
         if self.budget is None or now.islands == 1:

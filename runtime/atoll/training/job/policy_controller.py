@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from atoll.control.membership.peer_ids import relative_size
 from atoll.control.progress.clock import fraction_of
+from atoll.control.progress.settings import WHOLE
 from atoll.training.island.vote import Topic
 from atoll.training.job.round_controller import RoundController
 from atoll.training.job.stopwatch import Stopwatch
@@ -120,7 +121,12 @@ class PolicyController(RoundController):
         plan = self.progress_state.plan_of(round_)
         last = self._shared.session.progress.limits.rounds
         reaches_limit = plan.reach is not None and fraction_of(plan.reach, self._limit()) >= 1
-        return reaches_limit or round_ + 1 == last or not plan.changed.get("delay_steps")
+        is_last = reaches_limit or round_ + 1 == last or WHOLE in plan.changed
+        return is_last or not plan.changed.get("delay_steps")
+
+    def next_delay_steps(self, round_: int) -> int:
+        planned = self.progress_state.plan_of(round_ + 1).changed
+        return int(min(planned.get("delay_steps", 0), planned.get("sync_every", 1) - 1))
 
     def wants_round_ended(self) -> bool:
         if not self._tally.steps_in_round:

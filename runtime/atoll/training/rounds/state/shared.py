@@ -337,6 +337,8 @@ class RoundState(JobState):
                     f'the "epoch" of resume_from counts finished epochs, and cannot be {epochs!r}'
                 )
             earlier = Earlier(self.round, epochs, "pass" in state)
+            steps = tuple(self.progress_state.steps_of(self.round + ahead, 0) for ahead in (0, 1))
+            self.ledger = replace(self.ledger, steps=steps)
             if earlier.is_in_ledger:
                 epoch, first, end = state["pass"]
                 self.ledger = replace(self.ledger, epoch=epoch, pool=((first, end),))

@@ -221,7 +221,7 @@ class Overlapped(Schedule):
         super().__init__(period, every=every, fragments=fragments, merge=merge)
         self.delay_steps = delay_steps
         self._events: deque[Event] = deque()
-        self._missed_steps = 0
+        self._missed_steps, self._ends_open = 0, False
         self._keep_work = merge if isinstance(merge, KeepWork) else None
 
     @property
@@ -250,13 +250,18 @@ class Overlapped(Schedule):
         steps = self.rounds.due if self.rounds.controller.shortens_rounds else self.period
         offsets = schedule.offsets(self.rounds.fragments, steps)
         events = schedule.streaming(round_, offsets, period=self.period, delay_steps=self._delay)
+        if self._ends_open:
+            events = tuple(event for event in events if event.do is not Do.ABSORB_AT_ONCE)
         # After a change of settings, earlier ops than these may still be in flight.
         return Event(0, Do.ABSORB, min(event.index for event in events) - 1), *events
 
     def on_round_begin(self) -> None:
         super().on_round_begin()
-        self._missed_steps = 0
-        self._events = deque(self.events_of(self.rounds.running))
+        rounds, self._missed_steps = self.rounds, 0
+        # The op that closes a round travels during the next one, whose delay therefore counts.
+        next_delay = rounds.controller.next_delay_steps(rounds.running)
+        self._ends_open = rounds.fragments == 1 and next_delay > 0
+        self._events = deque(self.events_of(rounds.running))
 
     def actions(self, steps: int | None) -> Iterator[Do]:
         rounds, is_over = self.rounds, self.is_round_over(steps)
@@ -266,7 +271,7 @@ class Overlapped(Schedule):
                 case Event(do=Do.STAGE, index=index) if index >= rounds.launched:
                     if self._keep_work is not None and not rounds.in_flight:
                         # Without a delay there is no work to keep, and no copy is needed.
-                        self.merge = self._keep_work if self._delay else Merge()
+                        self.merge = self._keep_work if self._delay or self._ends_open else Merge()
                     yield Do.STAGE
                 case Event(do=Do.LAUNCH, index=index) if index >= rounds.launched:
                     yield Do.LAUNCH
