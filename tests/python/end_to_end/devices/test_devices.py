@@ -111,6 +111,15 @@ def test_a_rounds_memory_traffic_waits_and_kernels_are_bounded_and_predicted():
         assert 0.8 * costs["predicted"] < costs["device"] < 1.03 * costs["predicted"], case
 
 
+@pytest.mark.full
+@pytest.mark.skipif(not STAND_IN, reason="only the stand-in counts")
+def test_a_round_moves_less_than_twice_the_bytes_that_it_must():
+    done = run(HERE / "round_costs.py", "moved")
+    assert done.returncode == 0, done.stderr
+    moved = json.loads(done.stdout)
+    assert moved["least"] < moved["bytes"] < 2 * moved["least"], moved
+
+
 ISLANDS = {
     "ddp": Step(is_sharded=False),
     "fsdp2": Step(),
