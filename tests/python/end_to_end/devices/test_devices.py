@@ -85,13 +85,13 @@ COSTS = ("device", "up", "down", "waits of the loop", "waits of the exchange", "
 MOST_COSTS = {
     "int8": (18.2, 1.02, 1.54, 4, 0, 560, 117),
     "fp32": (16.8, 4.0, 4.01, 3, 0, 500, 81),
-    "streaming": (12.3, 0.52, 0.8, 2, 12, 710, 116),
-    "auto": (26.6, 0.54, 0.41, 2, 3, 800, 186),
-    "auto, paged": (5.0, 32.54, 12.41, 33, 3, 2240, 642),
-    "auto, fragments": (18.4, 0.54, 0.42, 2, 12, 870, 192),
-    "auto, strips": (16.5, 0.6, 0.6, 2, 48, 2000, 576),
-    "auto, strips, paged": (3.2, 13, 12.5, 2, 48, 2000, 576),
-    "auto, strips, no room": (2.65, 32.54, 12.48, 33, 48, 2650, 768),
+    "streaming": (11.9, 0.52, 0.8, 2, 12, 710, 116),
+    "auto": (25.1, 0.54, 0.41, 2, 3, 730, 116),
+    "auto, paged": (5.0, 32.54, 12.41, 33, 3, 2200, 402),
+    "auto, fragments": (16.9, 0.54, 0.42, 2, 12, 800, 122),
+    "auto, strips": (15.9, 0.6, 0.6, 2, 48, 1900, 352),
+    "auto, strips, paged": (2.9, 13, 12.5, 2, 48, 2000, 384),
+    "auto, strips, no room": (2.65, 32.54, 12.48, 33, 48, 2650, 528),
     "sparse": (16.2, 0.06, 0.1, 12, 0, 490, 30),
     "sparse, late": (20.2, 0.06, 0.1, 2, 10, 550, 31),
 }
@@ -107,8 +107,11 @@ def test_a_rounds_memory_traffic_waits_and_kernels_are_bounded_and_predicted():
         for name, most in zip(COSTS, bounds, strict=True):
             assert costs[name] <= most, (case, name, costs)
         assert costs["down in the background"] == 4 * case.startswith("sparse"), case
-        # The plan has room for a version on its way to a checkpoint.
-        assert 0.8 * costs["predicted"] < costs["device"] < 1.03 * costs["predicted"], case
+        # The plan has room for a version on its way to a checkpoint. It also has three times
+        # four chunks that a resident op needs only if it cannot keep its Delta.
+        unused = 1.5 * (case in ("streaming", "auto, fragments"))
+        least, most = 0.8 * (costs["predicted"] - unused), 1.03 * costs["predicted"]
+        assert least < costs["device"] < most, case
 
 
 @pytest.mark.full
