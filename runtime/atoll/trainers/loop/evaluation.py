@@ -104,12 +104,13 @@ class Evaluation:
         self._own: list[int] = []  # the batches that the running scan computes
         self._held: Holdings | None = None  # before the first of those
         self._index, self._computed = -1, set[int]()
-        self._computing_s = self._waiting_s = 0.0
+        self._computing_s = 0.0
 
     def divide(self, scan: Callable[[], object], batches: int) -> None:
         """Gets the results of as many of the loader's `batches` as it can. `scan` must call `visit`
         for each, and pass on its errors."""
-        engine, began_s = self._all.engine, time.monotonic()
+        engine, channel = self._all.engine, self._all.channel
+        began_s = time.monotonic() - channel.waited_s
         speeds = engine.speeds()
         speed = speeds.setdefault(peer := engine.session.peer_id, 100)
         takers, rank = gathered(([*speeds.values()], [*speeds].index(peer)))[0]
@@ -125,7 +126,7 @@ class Evaluation:
         except _Whole as why:
             self._all.give_up(str(why))
         whole_s = self._computing_s / max(1, len(self._computed)) * len(self._results)
-        lost_s = time.monotonic() - began_s - self._waiting_s - whole_s
+        lost_s = time.monotonic() - channel.waited_s - began_s - whole_s
         key, has_lost = (self._name, engine.islands), any(gathered(lost_s > _MOST_LOST_S))
         self._all.losses[key] = self._all.losses[key] + 1 if has_lost else 0
         self._index = -1
@@ -185,11 +186,10 @@ class Evaluation:
         # An island that has entered since knows fewer results, and so has another key.
         known = [self._name, len(self._results) - len(own), self._digests]
         key = _digest_of([known, _samples_of(engine.model)])
-        heard, began_s = [], time.monotonic()
+        # Predictions and labels go only to islands that have the same rows.
+        is_public, heard = not any(tensor.dim() for tensor in Packed(own).tensors), []
         try:
-            sizes = channel.agree(key, len(data))
-            self._waiting_s += time.monotonic() - began_s
-            heard = channel.exchange(data, sizes) if len(sizes) > 1 else []
+            heard = channel.exchange(key, data, is_public=is_public)
         except errors.AtollError as error:  # The island's next exchange meets it again.
             logger.info("the islands cannot exchange an evaluation: %s", error)
         if not all(gathered(bool(heard))):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _CHANNEL = 8
 _OFFER = struct.Struct("<16sQ")
-"""The memo of an exchange's first op: the island's key, and the length of what it has to send."""
+"""Begins the memo of an exchange's first op: the island's key, and the length of its data."""
 _POLL_INTERVAL_S = 0.05
 
 
@@ -43,6 +43,8 @@ class EvaluationChannel:
         self._answered: tuple[PeerId, int] = b"", -1  # its last op's number
         self._asked: tuple[PeerId, int, int] | None = None  # Each member announces the same op.
         self._has_ended = False
+        self.waited_s = 0.0
+        """The time that it has waited for other islands to begin an exchange."""
         self._session.follow(_CHANNEL, self._on_begun, after_outages=True)
 
     def has_passed(self, place: int) -> bool:
@@ -57,21 +59,25 @@ class EvaluationChannel:
         """Declines all further ops."""
         self._has_ended = True
 
-    def agree(self, key: bytes, size: int) -> dict[PeerId, int]:
-        """Returns the members that give the same 16 bytes, oldest first, each with the `size` of
-        what it will send. Raises the errors of an op."""
-        memos = self._gather(_OFFER.pack(key, size)).items()
-        offers = {peer: _OFFER.unpack(memo) for peer, memo in memos if len(memo) == _OFFER.size}
-        return {peer: length for peer, (theirs, length) in offers.items() if theirs == key}
-
-    def exchange(self, data: bytes, sizes: dict[PeerId, int]) -> list[bytes]:
-        """Returns the data of those members in `sizes` that live to send all of it. Raises the
-        errors of an op."""
-        heard = dict.fromkeys(sizes, b"")
-        for begin in range(0, max(sizes.values()), MAX_MEMO_BYTES):
-            memos = self._gather(data[begin : begin + MAX_MEMO_BYTES])
-            heard = {peer: known + memos[peer] for peer, known in heard.items() if peer in memos}
-        return [whole for peer, whole in heard.items() if len(whole) == sizes[peer]]
+    def exchange(self, key: bytes, data: bytes, *, is_public: bool) -> list[bytes]:
+        """Returns the data of the members that give the same 16 bytes as `key` and live to send all
+        of it, oldest first. Data that `is_public` may reach other members too, which saves a round
+        trip. Raises the errors of an op."""
+        offer, began_s = _OFFER.pack(key, len(data)), time.monotonic()
+        memos = self._gather((offer + data * is_public)[:MAX_MEMO_BYTES])
+        self.waited_s += time.monotonic() - began_s
+        sizes = {
+            peer: _OFFER.unpack_from(memo)[1] for peer, memo in memos.items() if memo[:16] == key
+        }
+        heard = {peer: memos[peer][_OFFER.size :] for peer in sizes}
+        while len(heard) > 1 and any(len(heard[peer]) < sizes[peer] for peer in heard):
+            memos = self._gather(data[len(heard[self._session.peer_id]) :][:MAX_MEMO_BYTES])
+            heard = {
+                peer: known if len(known) == sizes[peer] else known + memos[peer]
+                for peer, known in heard.items()
+                if memos.get(peer) or len(known) == sizes[peer]
+            }
+        return [*heard.values()] if len(heard) > 1 else []
 
     def _gather(self, memo: bytes) -> dict[PeerId, bytes]:
         with self._lock:

@@ -33,7 +33,8 @@ PLAN = {
     "quirky": "",  # the island that has the quirk; by default all
     "slow": "",
     "dies": "",  # the island that gets SIGKILL, in the second evaluation
-    "step_s": 0.0,
+    "step_s": 0.0,  # for each sample
+    "batch_s": 0.0,  # for each held-out batch
 }
 OUTPUTS = []
 
@@ -66,6 +67,7 @@ class Run:
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("computed")
         self.pause()
+        time.sleep(self.plan.batch_s)
 
     def measured(self, model, metrics):
         untimed = ("runtime", "second", "time", "epoch", "num_tokens")
@@ -74,7 +76,7 @@ class Run:
         file = f"{self.island}-{self.step()}-{time.monotonic_ns()}.pt"
         if not self.rank:
             torch.save(weights, self.folder / file)
-            self.write("measured", metrics=metrics, weights=file)
+            self.write("measured", metrics=metrics, weights=file, at_s=time.monotonic())
 
 
 def whole(tensor):

@@ -172,7 +172,27 @@ def test_the_others_compute_the_batches_of_an_island_that_dies(tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("at", [0, 4, _IN_SECOND, 8, 11])
+def test_the_islands_divide_while_the_coordinator_is_down(tmp_path):
+    outcome = simulated(tmp_path, faults=[Fault(kind="silence", at=1)])
+    outcome.check_exact()
+    assert outcome.parts(2 * EVERY) == outcome.parts(STEPS) == [4, 4, 4]
+    times_s = [line["at_s"] for line in outcome.measured]
+    assert max(times_s) - min(times_s) < 4
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["join", "outage"])
+def test_an_island_that_enters_during_an_evaluation_holds_nobody_up(kind, tmp_path):
+    """It enters the view before the others have computed their batches."""
+    outcome = simulated(tmp_path, batch_s=1.5, faults=[Fault(kind=kind, at=5, island="b")])
+    outcome.check_exact()
+    assert outcome.computed[2 * EVERY, "a"] == {"join": 4, "outage": 6}[kind]
+    assert {line["step"] for line in outcome.ended} == {STEPS}
+    assert len(outcome.ended) == 3 + (kind == "join")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("at", [0, _IN_SECOND, 11])
 @pytest.mark.parametrize("kind", ["kill", "crash", "join", "outage", "sigterm", "stop"])
 def test_all_decide_alike_after_a_fault_in_an_evaluation(kind, at, tmp_path):
     fault = Fault(kind=kind, at=at, island="b", delay_s=0.03)

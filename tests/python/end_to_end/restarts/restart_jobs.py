@@ -88,7 +88,7 @@ class Fault:
 
     A `kill` or a `sigterm` hits one island, a `crash` kills all, and a `stop` is `atoll stop`. All
     are started again. An `outage` cuts one off until it is expelled, and a `join` adds one.
-    After a `leave` an island stays away until a `stop`.
+    After a `leave` an island stays away until a `stop`. In a `silence` the coordinator is down.
     """
 
     kind: str
@@ -294,6 +294,11 @@ class Job(logging.Handler):
     def _outage(self, island: str) -> None:
         self.host.cut_off(island, 0.6)
         self.host.expel(island)
+
+    def _silence(self, island: str) -> None:
+        self.host.kill_coordinator()
+        time.sleep(5.0)
+        self.host.start_coordinator()
 
     def _join(self, island: str) -> None:
         self._start("abcdefgh"[len(self._starts)])
