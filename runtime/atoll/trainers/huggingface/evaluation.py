@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer
+from transformers.trainer_utils import has_length
 
 from atoll.restoring import frames
 from atoll.system.libraries.overrides import Overrides
@@ -54,7 +55,8 @@ def _evaluate(
     **kwargs: Any,
 ) -> Any:
     name, run = kwargs.get("metric_key_prefix", ""), partial(run, dataloader, *args, **kwargs)
-    if not isinstance(dataloader, DataLoader) or isinstance(dataloader.dataset, IterableDataset):
+    is_sized = isinstance(dataloader, DataLoader) and has_length(dataloader)
+    if not is_sized or isinstance(dataloader.dataset, IterableDataset):
         why = why or "a stream may not be read twice"
     if not loop.evaluations.may_divide(name, why):
         return run()

@@ -9,12 +9,13 @@ Thread: the user's. All processes of an island make the same calls.
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.lightning.classes import classes
@@ -41,10 +42,10 @@ def why_whole(trainer: Trainer) -> str:
         return "a hook prepares each batch"
     if isinstance(loop._data_fetcher, classes("loops.fetchers:_DataLoaderIterDataFetcher")):
         return "validation_step takes dataloader_iter"
-    loaders = loop._combined_loader.flattened if loop._combined_loader else ()
-    for loader in loaders:
-        is_plain = isinstance(loader, torch.utils.data.DataLoader)
-        if not is_plain or isinstance(loader.dataset, torch.utils.data.IterableDataset):
+    loaders = () if loop._combined_loader is None else loop._combined_loader.flattened
+    for loader, batches in zip(loaders, loop.max_batches, strict=False):
+        is_sized = isinstance(loader, torch.utils.data.DataLoader) and batches < math.inf
+        if not is_sized or isinstance(loader.dataset, torch.utils.data.IterableDataset):
             return "a stream may not be read twice"
     return ""
 
@@ -74,7 +75,7 @@ class Validations:
 
     def _scan(self, evaluation: Evaluation) -> None:
         fetcher = self._validation._data_fetcher
-        self._copies = {path: copy.deepcopy(metric) for path, metric in _metrics_in(self._module)}
+        self._copies = _copy_of(dict(_metrics_in(self._module)))
         try:
             while (batch := next(fetcher, None)) is not None:
                 evaluation.visit(batch, partial(self._record, *batch))
@@ -173,6 +174,19 @@ def _metrics_in(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str
             yield prefix + name, child
         else:
             yield from _metrics_in(child, f"{prefix}{name}.")
+
+
+def _copy_of(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Ends the scan if they cannot be copied. A value from training may still have its graph."""
+    held = tree_leaves([vars(part) for metric in metrics.values() for part in metric.modules()])
+    graphs = (value for value in held if torch.is_tensor(value) and not value.is_leaf)
+    why = ""
+    try:
+        metrics = copy.deepcopy(metrics, {id(value): value.detach().clone() for value in graphs})
+    except (TypeError, RuntimeError) as error:
+        why = f"a metric cannot be copied: {error}"
+    raise_if_any(why)
+    return metrics
 
 
 def _is_hooked(trainer: Any, hook: str) -> bool:

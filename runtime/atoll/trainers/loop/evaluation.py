@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import os
 import time
 import zlib
 from collections import Counter
@@ -234,17 +233,24 @@ def _samples_of(model: torch.nn.Module) -> list[object]:
 
 
 def _digest_of(value: object) -> bytes:
-    """Returns a hash of what all processes of the island give."""
-    digest = xxhash.xxh3_128()
-    for part in _bytes_in(value):
-        digest.update(part)
-    return xxhash.xxh3_128_digest(b"".join(gathered(digest.digest())))
+    """Returns a hash of what all processes of the island give. Raises _Whole in all."""
+    digest, why = xxhash.xxh3_128(), ""
+    try:
+        for part in _bytes_in(value):
+            digest.update(part)
+    except _Whole as error:
+        why = str(error)
+    digests, whys = zip(*gathered((digest.digest(), why)), strict=True)
+    if any(whys):
+        raise _Whole(max(whys))
+    return xxhash.xxh3_128_digest(b"".join(digests))
 
 
 def _bytes_in(value: Any) -> Iterator[Any]:
     if isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:
         yield f"{value.dtype} {value.shape}".encode()
-        yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+        flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
+        yield flat.copy_(value.detach().reshape(-1)).view(torch.uint8).numpy().data
     elif isinstance(value, np.ndarray):
         yield from (f"{value.dtype} {value.shape}".encode(), value.tobytes())
     elif isinstance(value, Mapping | list | tuple):
@@ -255,5 +261,5 @@ def _bytes_in(value: Any) -> Iterator[Any]:
         yield f"{value!r},".encode()
     elif dataclasses.is_dataclass(value):
         yield from _bytes_in(frames.parts_of(value))
-    else:  # An object of another class may hold anything, so it equals no other.
-        yield os.urandom(16)
+    else:
+        raise _Whole(f"its batches hold a {type(value).__name__}, which cannot be compared")

@@ -97,4 +97,5 @@ def _attributes_of(owner: object) -> Iterator[object]:
 
 
 def _is_foreign(kind: type) -> bool:
-    return is_of_script(kind) and kind.__module__.partition(".")[0] not in _SILENT
+    is_named = isinstance(kind.__module__, str)  # A proxy's class has a property there.
+    return is_named and is_of_script(kind) and kind.__module__.partition(".")[0] not in _SILENT

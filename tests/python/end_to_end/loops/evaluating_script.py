@@ -241,12 +241,14 @@ def lightning_fit(run, *callbacks):
             super().__init__()
             self.net, self.outputs = Net(run), []
             self.auc = torchmetrics.AUROC("multiclass", num_classes=3)
+            self.mean = torchmetrics.MeanMetric()
             kinds = (torchmetrics.Accuracy, torchmetrics.F1Score)
             scores = [kind("multiclass", num_classes=3, average="macro") for kind in kinds]
             self.scores = torchmetrics.MetricCollection(scores)
 
         def training_step(self, batch, index):
-            return self.net(**batch)["loss"]
+            self.mean(loss := self.net(**batch)["loss"])  # The metric keeps its graph.
+            return loss
 
         def validation_step(self, batch, index, dataloader_idx=0):
             loss, logits = self.net(**batch).values()
