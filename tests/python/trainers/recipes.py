@@ -186,6 +186,9 @@ def lightning(island):
             return island.loss(batch, self.global_step, self.optimizers().param_groups[0]["lr"])
 
         def validation_step(self, batch):
+            pass
+
+        def on_validation_end(self):
             notes.evaluations[island.name].append(self.global_step)
 
         def configure_optimizers(self):

@@ -1,8 +1,8 @@
 """Tells whether a piece of a script's code has kept anything, such as a batch's outputs.
 
-It follows the attributes of some objects, and the global and enclosing variables that their
+It follows the attributes of some objects, and the global and enclosing variables that the script's
 functions use. The training libraries keep no outputs themselves, so it enters only their modules'
-children and hooks. It cannot see what the code writes to a file.
+children and hooks. It sees neither files nor the global variables of installed packages.
 
 Thread: the user's.
 """
