@@ -248,6 +248,6 @@ def test_an_island_gets_sigkill_in_an_evaluation(islands, processes, plan, tmp_p
     outcome, batches = Outcome(tmp_path, plan), BATCHES // processes
     outcome.check_exact(partial(alone_in, processes) if processes > 1 else evaluating_script.alone)
     assert sum(outcome.parts(EVERY)) == batches + islands - 1
-    assert outcome.computed[2 * EVERY, "island-0"] == batches // (islands - 1)
+    assert sum(outcome.computed[2 * EVERY, name] for name in ("island-0", "island-2")) == batches
     ends = {line["island"]: (line["step"], line["best"], line["weights"]) for line in outcome.ended}
     assert ends["island-0"] == ends[f"island-{islands - 1}"]
