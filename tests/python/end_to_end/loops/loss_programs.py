@@ -318,7 +318,7 @@ def drawn(library: str, draw: Draw, processes: int = 1) -> Recipe:
         rows=rows,
         batch=batch,
         accumulate=accumulate,
-        rate=1e-4 / (1 + 8 * ("sum" in name)) / accumulate,
+        rate=1e-4 / (batch if "sum" in name else 1),
         is_shuffled=draw("shuffle", False, True, p=0.4),
         every=draw("sync_every", 2, 1, 4, p=0.6),
     )

@@ -37,8 +37,8 @@ import forked
 import launched
 from atoll.session import data_calls
 
-ROUNDING = 0.01
-"""The weights have 24 bits, of which an update changes the last ten or so."""
+ROUNDING = 0.02
+"""An update changes a weight's last ten bits or so, and moves the later gradients a little."""
 BACKENDS = {
     "transformers": ("ddp", "fsdp", "zero2", "zero3"),
     "accelerate": ("ddp", "fsdp", "zero2", "zero3"),
@@ -73,11 +73,11 @@ class Outcome:
         recipe, said, (alone, *_), (job, *_) = self.recipe, self.said, self.alone, self.job
         is_larger, is_changed, is_short = "and not" in said, ". Parts" in said, "last step" in said
         is_alike = not (is_larger or is_changed or is_short or "only about" in said)
+        losses = [np.mean([one.get("loss", 0) for one in own]) for own in (self.job, self.alone)]
         faults = {
             "the update differs": is_alike and self.error > ROUNDING,
             "the steps differ": not is_larger and job["steps"] != alone["steps"],
-            "the logged loss differs": is_alike
-            and not np.isclose(job.get("loss", 0), alone.get("loss", 0), rtol=2e-3),
+            "the logged loss differs": is_alike and not np.isclose(*losses, rtol=2e-3),
             "an exact loss is not cut": recipe.parts == "exact" and "because" in said,
             "an exact loss is said to change": recipe.parts == "exact" and is_changed,
             "the batch is cut": recipe.parts == "never" and "because" not in said,

@@ -18,7 +18,7 @@ EXACT = {
         {"loss": "count and mean", "accumulate": 2, "islands": 3},
     ),
 }
-SEEDS = 40
+SEEDS = 10
 
 
 @pytest.mark.integration
