@@ -100,14 +100,14 @@ class _Comparison:
         return math.sqrt(spread * count if rule == "sum" else spread / count)
 
 
-def checked(model: torch.nn.Module, data: TrainerData, trial: Trial) -> Verdict:
+def checked(model: torch.nn.Module, data: TrainerData, trial: Trial, *holders: object) -> Verdict:
     """Returns the verdict on a trainer's loss. It leaves no trace, as `traceless` says."""
     size = data.arguments["batch_size"]
     if size == 1 and not trial.has_count:
         return Verdict()
     with (
         undisturbed(data.holders, variables_of),
-        traceless(model, [*trial.holders(), data.holders]),
+        traceless(model, [*trial.holders(), *holders, data.holders]),
         Overrides() as meanwhile,
     ):
         losses = Losses(model, data, meanwhile)
@@ -209,10 +209,11 @@ class Losses:
         """Returns the first batch's loss. A few losses need autograd even for their value."""
         self._run = prepare(False)
         try:
-            return self.of(0, 0, self.size)
+            self._wholes[0, 0.0] = self.of(0, 0, self.size)
         except _Fails:
             self._run, self._has_gradients = prepare(True), True
-            return self.of(0, 0, self.size)
+            self._wholes[0, 0.0] = self.of(0, 0, self.size)
+        return self._wholes[0, 0.0]
 
     def end(self) -> None:
         """A whole pass resets what FSDP and ZeRO-3 have left open in one that has raised."""

@@ -99,7 +99,8 @@ class Driver:
             feeding.follow(_verdict_of(roster))
         elif is_checked and trial is not None:
             with session.working("checking the loss"):
-                feeding.follow(cutting.checked(training.model, data, trial))
+                groups = training.optimizer.param_groups  # A step may set its learning rate.
+                feeding.follow(cutting.checked(training.model, data, trial, groups))
         before = roster.steps_before if roster else engine.progress.done.steps
         # Nobody knows which samples those steps have used.
         is_apart = count.planned and before and not engine.progress.earlier.is_in_ledger
