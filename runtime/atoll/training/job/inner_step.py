@@ -71,6 +71,9 @@ class InnerStep(Adjustable):
     def count_islands_with(self, islands: Callable[[], int]) -> None:
         self.islands = islands
 
+    def find_share_with(self, share: Callable[[], float | None]) -> None:
+        self.share = share
+
     def follow(self, job: JobRate) -> None:
         """Takes the learning rate from the job from now on."""
         self.job = job

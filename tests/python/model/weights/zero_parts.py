@@ -155,7 +155,7 @@ def with_rules(config: dict, kind: type = torch.optim.AdamW, plan=PLAN) -> torch
     _held, inner = adopt(engine.module, inner)
     rules = InnerStep(inner, acts=True)
     rules.adjust(plan)
-    rules.share = lambda: 1 / 3
+    rules.find_share_with(lambda: 1 / 3)
     rules.ramp_fresh()
     train(engine, 8, rules.after_step)
     return torch.cat([*whole(engine.module).values()])

@@ -22,7 +22,7 @@ def moves_of(gradients, plan=None, share=1.0, make=torch.optim.AdamW, step=None)
     inner, moves = make([weight], lr=1.0), []
     if plan is not None:
         hooks = InnerStep(inner, acts=True)
-        hooks.share = lambda: share
+        hooks.find_share_with(lambda: share)
         hooks.adjust(plan)
     for gradient in gradients:
         weight.data.zero_()

@@ -52,7 +52,7 @@ class InnerLoop:
         self._controller, self._scale, self._copies, self._keep = controller, scale, copies, keep
         self._is_first = session.sibling.is_first
         scale.count_islands_with(lambda: max(1, controller.islands))
-        scale.share = lambda: controller.share
+        scale.find_share_with(lambda: controller.share)
         others = others_stepping(model, keep, inner)
         for other in others:
             scale.include(other)
