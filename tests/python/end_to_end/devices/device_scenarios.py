@@ -127,8 +127,7 @@ def pairs():
 
 
 def autos_rounds():
-    """Three islands get the host's bits, with a lead, exact numbers, zeros and a partial block.
-    The digest is that of release 0.7."""
+    """Three islands get the host's bits, with a lead, exact numbers, zeros and a partial block."""
 
     def model():
         made = Model(29)
