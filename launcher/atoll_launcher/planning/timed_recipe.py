@@ -72,7 +72,7 @@ class TimedRecipe:
         turns = max(1 / slowest, math.ceil(parts * fastest / speeds.sum()) / fastest)
         evaluation_s = self.evaluation_s * turns / parts + _EVALUATION_TRIPS * 2 * latency_s
         paused_s = self.evaluations * evaluation_s + self.saves * self.save_s
-        return (paused_s + self.other_s / slowest) * steps / self.steps
+        return float(paused_s + self.other_s / slowest) * steps / self.steps
 
     def stops(self, steps: int) -> float:
         """Returns how often the loop waits for a whole exchange before the run's end."""

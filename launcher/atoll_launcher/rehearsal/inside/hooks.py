@@ -66,7 +66,7 @@ def install() -> None:
         """The backend links the processes inside an island, which no cut concerns."""
         around(module, "session_settings", lambda load, own: replace(load(own), shared_memory=True))
 
-    hooks = {
+    hooks: dict[str, Callable[[Any], None]] = {
         "atoll.distributed.group": on_backend,
         "atoll.methods.method": on_method,
         "atoll.replicas.optimizer": on_replicas,

@@ -137,7 +137,7 @@ class Validations:
 class _StandIn:
     """Takes a metric's place while a step is recorded. `metric` is a copy, which computes."""
 
-    def __init__(self, calls: list[Call], path: str, metric: torch.nn.Module) -> None:
+    def __init__(self, calls: list[Call], path: str, metric: Any) -> None:
         self._calls, self.path, self._metric = calls, path, metric
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

@@ -196,7 +196,8 @@ class Evaluation:
         parts = [decoded(bytes_of(zlib.decompress(part))) for part in heard]
         for part in reversed(parts):  # Where several have computed a batch, the oldest counts.
             self._results |= part["results"]
-        return gathered(([part["speed"] for part in parts], heard.index(data)))[0]
+        speeds, rank = gathered(([part["speed"] for part in parts], heard.index(data)))[0]
+        return speeds, rank
 
 
 def raise_if_any(why: str) -> None:

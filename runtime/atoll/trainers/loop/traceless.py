@@ -74,7 +74,7 @@ class _Ops(TorchFunctionMode):
     """Turns dropout off, stops at a backward pass, and tells a snapshot of writes."""
 
     def __init__(self, snapshot: _Snapshot) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._snapshot = snapshot
 
     def __torch_function__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -136,7 +136,7 @@ class _Snapshot:
             return value.func, value.args, value.keywords
         elif kind is FunctionType and frames.is_of_script(value):
             variables = [(put, get()) for get, put in frames.variables_of(value)]
-            self._undo += [partial(*variable) for variable in variables]
+            self._undo += [partial(put, before) for put, before in variables]
             return [before for _, before in variables]
         elif issubclass(kind, type) and frames.is_of_script(value):
             own = frames.parts_of(dict(vars(value)))
@@ -151,7 +151,7 @@ class _Snapshot:
         kind = type(value)
         if issubclass(kind, torch.nn.Module):
             if any(is_wrapper_level(name, value) for name in value._modules):
-                return value.children()  # Such a wrapper sets itself up in its first pass.
+                return [*value.children()]  # Such a wrapper sets itself up in its first pass.
             attributes = {name: part for name, part in vars(value).items() if name != "_parameters"}
             self._undo.append(partial(_refill, vars(value), _items_of(vars(value))))
             return [*attributes.values(), *value._parameters.values(), *kind.__mro__]

@@ -410,7 +410,8 @@ class _Hooks:
 
 def _is_capturing() -> bool:
     """Returns whether a CUDA graph records the step, and would repeat its values for ever."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    has_cuda: bool = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return has_cuda and torch.cuda.is_current_stream_capturing()
 
 
 def _is_coarse(group: Group) -> bool:

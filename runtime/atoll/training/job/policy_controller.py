@@ -74,8 +74,8 @@ class PolicyController(RoundController):
         self._stopwatch.note(seconds, replay_s=replay_s, agreement=agreement)
 
     def report(self, orders: tuple[Order, ...]) -> RoundReport:
-        report, residence, ledger = super().report(orders), self._shared.residence, self._ledger
-        timing = self._stopwatch.take(0.0 if residence is None else residence.kernels_s)
+        report, ledger = super().report(orders), self._ledger
+        timing = self._stopwatch.take(self._shared.kernels_s())
         if ledger.division is not None and report.work.samples:
             sizes = sum(relative_size(one.peer) for one in ledger.ahead or ledger.shares) or 1
             fair = ledger.division.size * relative_size(self._shared.session.peer_id) / sizes

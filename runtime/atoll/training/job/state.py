@@ -54,6 +54,10 @@ class JobState:
         """Returns the steps and the samples that the open rounds are assigned."""
         return ledgers.pace(self.ledger)
 
+    def kernels_s(self) -> float:
+        """Returns the accelerator's time for a round's passes over the state."""
+        return 0.0
+
     def orders(self) -> Sequence[Order]:
         """Returns the operators' orders that have reached this process."""
         return self.session.orders.orders

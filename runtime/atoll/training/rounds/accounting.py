@@ -88,7 +88,7 @@ class Accounting:
             buffers=buffers,
             bounds=shared.attached.bounds.news(clamps),
             frozen=shared.attached.frozen_to_send(may_end=may_end),
-            squares=self._rare_tokens and self._rare_tokens.to_send(staged),
+            squares=self._rare_tokens.to_send(staged) if self._rare_tokens else None,
         )
         replicas = shared.layout.replicas if counts else None
         return replace(

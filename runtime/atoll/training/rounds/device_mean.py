@@ -272,7 +272,8 @@ class AcceleratorMean:
             source, left = self._on_host[0] if piece is None else self._scratch, residual[part]
             rounded = source[self._wire(span)].to(own.device, non_blocking=True)
             sent = self._own(own[part], left if waits else None)
-            means.take_rounding(self.codec, piece and self._terms(piece, span), sent, rounded, left)
+            terms = None if piece is None else self._terms(piece, span)
+            means.take_rounding(self.codec, terms, sent, rounded, left)
 
         for piece in sorted(self._pieces, key=lambda one: one.begin):
             span = slice(max(piece.begin, chunk.start), min(piece.end, chunk.stop))

@@ -162,6 +162,9 @@ class RoundState(JobState):
             return f"on {self.device or 'the host'}"
         return self.residence.describe()
 
+    def kernels_s(self) -> float:
+        return 0.0 if self.residence is None else self.residence.kernels_s
+
     def empty(self, numel: int) -> torch.Tensor:
         """Allocates an fp32 vector where exchanges and outer steps compute."""
         if self.device is not None:
