@@ -830,12 +830,10 @@ def ops_by_round(make, read, **end):
 
 
 @pytest.mark.in_memory
-def test_a_blocking_round_waits_for_its_exchange_only_if_the_next_one_blocks(tmp_path):
-    plans = [{**AutoPolicy().first, "round": 2}, {**AutoPolicy().first, "round": 3, **LATE}]
-    (tmp_path / "record").write_text("\n".join(map(json.dumps, plans)))
-    make = partial(atoll.Auto, replay=tmp_path / "record")
-    in_flight = ops_by_round(make, lambda rounds: len(rounds.in_flight), rounds=4)
-    assert in_flight == {0: [0], 1: [0], 2: [0], 3: [1, 1, 0, 0]}
+def test_a_blocking_round_waits_for_its_exchange_only_if_the_next_one_blocks():
+    make = partial(atoll.Auto, exchange_steps=1, fragments=1)
+    in_flight = ops_by_round(make, lambda rounds: len(rounds.in_flight), limits={"steps": 80})
+    assert [in_flight[round_] for round_ in range(4)] == [[0], [0], [0], [1, 1, 0, 0]]
 
 
 @pytest.mark.in_memory

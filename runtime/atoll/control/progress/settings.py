@@ -33,6 +33,9 @@ LEAD = "lead"
 the part of a Delta that they drop. Error feedback takes any excess back."""
 WHOLE = "whole"
 """A policy may add this setting: the fragments all wait for the end of the round."""
+CARRIES = "carries"
+"""A policy may add this setting: the op that closes the round before travels during this one,
+although that round has no delay."""
 HOLDS_AT_ZERO = "holds_at_zero"
 """An exchange may add this setting to an op: a mean of 0 says that no island has changed the
 number, so the outer step must not move it."""

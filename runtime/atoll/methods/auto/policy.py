@@ -13,6 +13,7 @@ from atoll.control.monitoring.phrases import link_rate
 from atoll.control.progress.clock import progress_of
 from atoll.control.progress.report import RoundReport, Timing
 from atoll.control.progress.settings import (
+    CARRIES,
     FRESH,
     QUIET,
     SLOW,
@@ -164,6 +165,9 @@ class AutoPolicy:
 
             chosen = dict(former_auto.blended(chosen, memory, round_))
         chosen = {**chosen, **given}
+        before = progress_state.plan_of(round_ - 1).changed
+        if self.largest == 1 and _overlaps(chosen) and not _overlaps(before):
+            chosen[CARRIES] = True
         last = recipe.for_last_exchange(now, chosen, given)
         if self.largest < 1 and total and step + chosen["sync_every"] >= total:
             last = {**last, WHOLE: True}
@@ -334,6 +338,10 @@ def _slow_steps(steps_s: Mapping[str, Sequence[float]], steps: int) -> dict[str,
         for name, recent in known.items()
         if sorted(recent)[1] > _SLOWER * fastest_s
     }
+
+
+def _overlaps(settings: Settings) -> bool:
+    return bool(settings.get("delay_steps") and settings.get("sync_every", 1) > 1)
 
 
 def _bits(codec: str | None) -> float:

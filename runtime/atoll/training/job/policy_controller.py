@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from atoll.control.membership.peer_ids import relative_size
 from atoll.control.progress.clock import fraction_of
-from atoll.control.progress.settings import WHOLE
+from atoll.control.progress.settings import CARRIES, WHOLE
 from atoll.training.island.vote import Topic
 from atoll.training.job.round_controller import RoundController
 from atoll.training.job.stopwatch import Stopwatch
@@ -124,9 +124,8 @@ class PolicyController(RoundController):
         is_last = reaches_limit or round_ + 1 == last or WHOLE in plan.changed
         return is_last or not plan.changed.get("delay_steps")
 
-    def next_delay_steps(self, round_: int) -> int:
-        planned = self.progress_state.plan_of(round_ + 1).changed
-        return int(min(planned.get("delay_steps", 0), planned.get("sync_every", 1) - 1))
+    def ends_open(self, round_: int) -> bool:
+        return CARRIES in self.progress_state.plan_of(round_ + 1).changed
 
     def wants_round_ended(self) -> bool:
         if not self._tally.steps_in_round:

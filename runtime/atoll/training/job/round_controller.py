@@ -282,9 +282,9 @@ class RoundController:
         """Returns whether the fragments all wait for the end of this round."""
         return False
 
-    def next_delay_steps(self, round_: int) -> int:
-        """Returns the delay that a policy has chosen for the round after this one, or 0."""
-        return 0
+    def ends_open(self, round_: int) -> bool:
+        """Returns whether a round without a delay leaves its op to the next round's."""
+        return False
 
     def wants_round_ended(self) -> bool:
         """Returns whether a loop has ended within a round whose steps must still be sent. All

@@ -257,11 +257,9 @@ class Overlapped(Schedule):
 
     def on_round_begin(self) -> None:
         super().on_round_begin()
-        rounds, self._missed_steps = self.rounds, 0
-        # The op that closes a round travels during the next one, whose delay therefore counts.
-        next_delay = rounds.controller.next_delay_steps(rounds.running)
-        self._ends_open = rounds.fragments == 1 and next_delay > 0
-        self._events = deque(self.events_of(rounds.running))
+        self._missed_steps = 0
+        self._ends_open = self.rounds.controller.ends_open(self.rounds.running)
+        self._events = deque(self.events_of(self.rounds.running))
 
     def actions(self, steps: int | None) -> Iterator[Do]:
         rounds, is_over = self.rounds, self.is_round_over(steps)
