@@ -364,6 +364,11 @@ libraries_datasets-3.6 := datasets==3.6.0
 libraries_datasets-4.0 := datasets==4.0.0
 libraries_datasets-4.5 := datasets==4.5.0
 libraries_datasets-4.8 := datasets==4.8.4
+libraries_trl-0.29 := trl==0.29.1 jmespath
+libraries_torchtitan-0.2.1 := torchtitan==0.2.1
+libraries_torchtitan-0.4 := torchtitan==0.4.0 grain==0.2.18 spmd_types==0.3.1 attn-gym==0.0.17 \
+    torch_remat==0.2.2 torch_checkpointing==0.1.1 absl-py array-record cloudpickle etils \
+    importlib_resources zipp portpicker
 libraries_deepspeed-0.16 := --no-build-isolation deepspeed==0.16.9
 
 .venv-yaml/site-packages/%: | $(BIN)/python

@@ -20,6 +20,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from atoll import errors
 from atoll.data.batch_cut import Cut
 from atoll.data.shards.source import Shards
@@ -32,10 +34,15 @@ from atoll.trainers.loop.schedules import Schedule
 from atoll.trainers.rewinding import RewindingLoader, joined
 
 if TYPE_CHECKING:
-    import torch
-
     from atoll.data.sites.private import Private
     from atoll.methods.method import Method
+
+_COUNTS = ("global_valid_tokens", "global_loss_token_counts", "global_routing_token_counts")
+"""These arguments of a forward pass count the step's tokens. The loss's comes first."""
+_ONE_GRAPH = "a CUDA graph takes a whole step, unless you set cuda_graph_per_microbatch_group"
+_OWN_NORM = "An island clips its gradient by its own norm"
+_OWN_BALANCE = "It moves the experts' bias by its own tokens"
+_OWN_MEAN = "Each part of a batch is a mean over its own labels, which matters if some are ignored"
 
 
 def on_island(
@@ -102,13 +109,17 @@ class _Run:
         if not all(hasattr(self._checkpointer, name) for name in ("states", "_should_save")):
             self._checkpointer = None
         dimensions = getattr(engine, "parallel_dims", None) or engine.parallelism_context
-        mesh = dimensions.get_optional_mesh("loss")
+        # Up to 0.2.1 a loss is a process's mean, over so many batches. Later it is a part of the
+        # island's mean over the step's tokens.
+        self._counts_batches = hasattr(getattr(engine, "loss_fn", None), "accumulation_steps")
+        mesh = None if self._counts_batches else dimensions.get_optional_mesh("loss")
         self._processes_with_data = 1 if mesh is None else int(mesh.size())
         loader = getattr(trainer, "dataloader", None)
         self._loader = RewindingLoader(loader) if hasattr(loader, "state_dict") else None
-        self._overrides = Overrides()
+        self._overrides, self._meanwhile = Overrides(), Overrides()
         self._losses: list[torch.Tensor] = []
-        self._drawn: list[Any] = []
+        self._drawn: list[Batch] = []
+        self._factors: dict[str, float] = {}  # on the running step's counts of tokens
         self._saved_at = 0
 
     def train(self, train: Callable[[], None]) -> None:
@@ -170,14 +181,23 @@ class _Run:
         data = whole_batches(Shards(self._loader.open, 1))
         self._content = saved["content"] if is_resumed else data.content
         arguments = {**data.arguments, "accumulate": self._trainer.gradient_accumulation_steps}
-        data = replace(data, content=self._content, arguments=arguments)
-        if not (rows := self._loader.rows_in_batch(self._config.training.local_batch_size)):
+        modules, training = self._engine.model_parts[0].modules(), self._config.training
+        has_experts = any(getattr(module, "load_balance_coeff", None) for module in modules)
+        cut = replace(data.cut, differs=(_OWN_NORM, _OWN_BALANCE)[: 1 + has_experts])
+        data = replace(data, content=self._content, arguments=arguments, cut=cut)
+        if not getattr(training, "disable_cuda_graphs", True):  # A graph takes one shape.
+            if getattr(training, "cuda_graph_per_microbatch_group", True):
+                return data.limited(why_whole="a CUDA graph takes whole batches")
+            return data.limited(is_free=False, why_whole=_ONE_GRAPH)
+        size = getattr(training, "local_batch_size", 0)  # From 0.4 on, a batch has no rows.
+        if not (rows := size and self._loader.rows_in_batch(size)):
             return data
+        differs = cut.differs + (_OWN_MEAN,) * self._counts_batches
         in_rows = replace(
             data,
             dataset=Shards(functools.partial(self._loader.open, rows=rows), 1),
             arguments=arguments | {"batch_size": rows, "collate": joined},
-            cut=Cut(is_free=True, noun="sequences for each process"),
+            cut=Cut(is_free=True, noun="sequences for each process", differs=differs),
         )
         return replace(data, in_rows=in_rows)
 
@@ -207,25 +227,41 @@ class _Run:
             self._checkpointer.save(step, last_step=True)
         return not rounds.now.is_over
 
-    def _own_batches(self) -> Iterator[Any]:
+    def _own_batches(self) -> Iterator[Batch]:
         while not (now := self._rounds.now).is_over:
-            batches = (
-                own.value for own in self._rounds.records(now.epoch) if isinstance(own, Batch)
-            )
+            batches = (own for own in self._rounds.records(now.epoch) if isinstance(own, Batch))
             yield from [self._drawn.pop()] if self._drawn else itertools.islice(batches, 1)
 
     def _batch_generator(self, generate: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
-        yield from generate(self._own_batches() if self._rounds.supply else loader)
+        is_fed = self._rounds.supply
+        yield from generate(map(self._weighed, self._own_batches()) if is_fed else loader)
+
+    def _weighed(self, batch: Batch) -> Any:
+        if self._counts_batches and batch.step.whole:
+            divisor = batch.step.batches_alone / batch.factor
+            self._meanwhile.set(self._engine.loss_fn, "accumulation_steps", divisor)
+        return batch.value
 
     def _forward_backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Divides by the island's share of the whole step's tokens, in place of its own tokens."""
+        step, names = self._rounds.last_step, [name for name in _COUNTS if name in kwargs]
+        for name in names if step.whole else ():
+            if name not in self._factors:
+                is_part = step.samples < step.whole  # Reading a count waits for the device.
+                own = float(torch.as_tensor(kwargs[name]).sum()) if is_part else 1.0
+                whole = self._rounds.whole(name, own)
+                self._factors[name] = whole * step.share / own if own else 1.0
+            kwargs[name] = kwargs[name] * self._factors[name]
         result = run(*args, **kwargs)
-        # torchtitan scales each loss to this process's part of the island's mean.
-        self._losses.append(getattr(result, "loss", result).detach() * self._processes_with_data)
+        loss = getattr(result, "loss", result).detach()
+        self._losses.append(loss * self._processes_with_data)
+        loss.mul_(next(iter(self._factors.values()), 1.0))  # The trainer logs the island's mean.
         return result
 
     def _train_step(self, train_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._losses.clear()
-        with Overrides() as meanwhile:
+        self._factors.clear()
+        with self._meanwhile as meanwhile:
             self._rounds.before_step()
             if (batches := self._rounds.last_step.batches) is not None:
                 meanwhile.set(self._trainer, "gradient_accumulation_steps", batches)

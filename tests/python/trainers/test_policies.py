@@ -250,3 +250,24 @@ def test_private_prompts_of_two_processes_are_used_once_through_a_kill(tmp_path)
     assert outcome.step
     assert len({one["peer"] for one in outcome.counted}) == 6
     check_groups(outcome, 64)
+
+
+@pytest.mark.parametrize("is_in_loader", [False, True])
+def test_a_generation_that_atoll_cannot_cut_comes_whole_and_as_often_as_alone(is_in_loader):
+    """TRL's GOLDTrainer repeats a block in its sampler, and its IWOPDTrainer around its loader."""
+    from trl.trainer.utils import RepeatSampler
+
+    from atoll.data.ranks import WHOLE
+    from atoll.trainers.trl import prompts
+
+    rows = [{"number": number} for number in range(12)]
+    sampler = RepeatSampler(rows, 1, batch_size=6, repeat_count=1 if is_in_loader else 3)
+    loader = torch.utils.data.DataLoader(rows, 6, sampler=sampler)
+    if is_in_loader:
+        loader = SimpleNamespace(base_dataloader=loader, repeat_count=3)
+    trainer = SimpleNamespace(
+        args=SimpleNamespace(gradient_accumulation_steps=3), train_dataset=rows
+    )
+    data = prompts.prompts_of(trainer, loader, WHOLE, seed=0)
+    assert (data.repeats, data.arguments["accumulate"], data.cut.is_free) == (3, 1, False)
+    assert "needs a whole generation" in data.cut.why_whole

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import atoll
 from atoll.errors import MisuseError
-from atoll.trainers.torchtitan import on_island
+from atoll.trainers.torchtitan import _Run, on_island
 
 
 class Trainer:
@@ -128,3 +128,24 @@ def test_a_config_that_builds_its_trainer_builds_the_island():
         Config = SimpleNamespace(_owner=None)
 
     assert on_island(Configured) is Configured.Config._owner
+
+
+@pytest.mark.parametrize(
+    ("training", "grain", "is_free"),
+    [
+        ({"local_batch_size": 4}, 1, True),
+        ({"local_batch_size": 4, "disable_cuda_graphs": False}, None, True),
+        ({"disable_cuda_graphs": False, "cuda_graph_per_microbatch_group": True}, None, True),
+        ({"disable_cuda_graphs": False, "cuda_graph_per_microbatch_group": False}, None, False),
+    ],
+)
+def test_what_a_cuda_graph_holds_stays_whole(training, grain, is_free):
+    """That is a batch in torchtitan 0.3, and by default a step in 0.4."""
+
+    class Loader(list):
+        state_dict, load_state_dict = dict, staticmethod(lambda state: None)
+
+    trainer = Trainer(SimpleNamespace(training=SimpleNamespace(**training)))
+    trainer.dataloader, trainer.gradient_accumulation_steps = Loader([torch.ones(4, 2)] * 3), 3
+    data = _Run(trainer, None)._data({})
+    assert (data.in_rows and data.in_rows.cut.grain(4, 3), data.cut.is_free) == (grain, is_free)

@@ -99,7 +99,8 @@ TRL = Library(
     package="trl",
     home="trainers/trl",
     releases=("0.24", "0.29", "1.9", "1.21"),
-    uses="_buffered_inputs _last_loaded_step _last_world_entropy _metrics _step",
+    uses="_buffered_inputs _last_loaded_step _last_world_entropy _metrics _step _prepare_inputs "
+    "_calculate_rewards",
 )
 LIGHTNING = Library(
     name="lightning",
@@ -150,7 +151,7 @@ TORCHTITAN = Library(
     name="torchtitan",
     package="torchtitan",
     home="trainers/torchtitan.py",
-    releases=("0.2",),
+    releases=("0.2", "0.4"),
     uses="_should_save _owner",
 )
 WEBDATASET = Library(

@@ -84,6 +84,7 @@ class StepBatches:
         self._fraction = step.samples / step.whole if first and step.whole else 1.0
         if first and step.whole and given is not None and not step.has_own_divisors:
             is_plain = type(self._trainer).get_batch_samples is Trainer.get_batch_samples
+            is_plain &= step.repeats == 1  # The Trainer counts a repeated batch each time.
             self._whole = self._loop.targets(_number(given), self._count if is_plain else None)
             if self._whole is None:
                 self.targets = None

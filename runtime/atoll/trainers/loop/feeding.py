@@ -104,14 +104,15 @@ class Feeding:
         pairs = zip(self.round.parts, sizes, strict=False)
         others = [total - size for (_, total), size in pairs]
         whole = shape.samples + sum(others[shape.number :][:1])  # A stream may have given fewer.
-        accumulate = self.data.arguments["accumulate"]
+        data = self.data
+        accumulate = data.arguments["accumulate"] * data.repeats // data.stride
         return replace(
             step,
             whole=whole,
             usual=usual,
             batches_alone=min(accumulate, -(-whole * accumulate // usual)),
             share=sum(sizes) / (sum(sizes) + sum(others)) if sizes else 1.0,
-            has_own_divisors=self.data.shaped is not None or self.data.repeats > 1,
+            has_own_divisors=data.shaped is not None,
         )
 
     def end_round(self, count: Count, oldest: Limits) -> Count:

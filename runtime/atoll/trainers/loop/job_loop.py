@@ -258,12 +258,13 @@ class JobLoop:
         self._between_epochs()
         yield EpochEnded() if driver.count.epoch > epoch else Stopped()
 
-    def whole(self, **own: float) -> dict[str, float]:
-        """Estimates the running step's sums from the island's. Call it once a step for a name."""
+    def whole(self, name: str, *own: float, divisor: Callable[..., float] = float) -> float:
+        """Estimates the running step's `divisor`, a function of sums over its samples, from the
+        island's `own` sums. Call it once a step for a name."""
         feeding, step = self._driver.feeding, self.last_step
-        if feeding is None or not step.whole:
-            return own
-        return {name: feeding.weighing.whole(step, name, value) for name, value in own.items()}
+        if feeding is None or step.samples >= step.whole:
+            return divisor(*own)
+        return feeding.weighing.estimates[name].whole(own, step.samples, step.whole, divisor)
 
     def targets(self, own: float, count: Callable[[list[Any]], float] | None) -> float | None:
         """Returns the running step's targets, of which the island has `own`, or None if the loss

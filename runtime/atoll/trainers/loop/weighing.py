@@ -10,9 +10,7 @@ Thread: the user's. All processes of an island make the same calls.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from itertools import pairwise
-from statistics import fmean
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,6 +19,7 @@ from atoll.data.generators import Saved, is_seedable, reachable
 from atoll.data.tokens import elements_of, targets_of
 from atoll.restoring.frames import variables_of
 from atoll.trainers.loaders import gathered
+from atoll.trainers.loop.estimate import Estimate
 
 if TYPE_CHECKING:
     from atoll.data.batch_cut import Verdict
@@ -31,8 +30,6 @@ if TYPE_CHECKING:
 _MOST_READ = 1 << 15
 """An island reads a whole step to count its targets if that has so many numbers at most, which
 takes a few milliseconds. In a larger step the estimate is good."""
-_REMEMBERED = 100
-"""An estimate follows so many of the island's steps."""
 _NORMS = 7
 """The median of so many steps' norms ignores a spike, and follows a fall within four steps."""
 
@@ -42,7 +39,7 @@ class Weighing:
 
     def __init__(self, data: TrainerData, size: float) -> None:
         self._data, self._size = data, size
-        self._means: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_REMEMBERED))
+        self.estimates = defaultdict[str, Estimate](Estimate)
         self._generators: list[Any] | None = None
         self._is_cheap = False
         self._norms = deque[torch.Tensor](maxlen=_NORMS)
@@ -63,7 +60,7 @@ class Weighing:
         if verdict.rule == "targets" and round(own) < size:
             targets = targets_of(drawn.batch)
             mean = self._read(drawn, size, step, lambda batches: sum(map(targets_of, batches)))
-            mean = mean or self._estimated("batch", targets, own, size) / size
+            mean = mean or self.estimates["batch"].whole([targets], own, size) / size
             weight *= targets / (mean * own) if mean else 1
         return weight
 
@@ -76,7 +73,7 @@ class Weighing:
             return own
         mean = self._read(self._first, step.usual, step, count) if count else None
         if mean is None:
-            return self._estimated(name, own, step.samples, step.whole)
+            return self.estimates[name].whole([own], step.samples, step.whole)
         return mean * step.whole / self._processes
 
     def clip(self, step: Step, parameters: list[Any], most: float, norm: Any) -> None:
@@ -108,18 +105,3 @@ class Weighing:
         common.restore()
         own.restore()
         return count(batches) / samples
-
-    def _estimated(self, name: str, own: float, samples: float, whole: float) -> float:
-        """The other samples have the usual mean. If the order of the data puts like samples
-        together, successive steps show how far they are like the island's own."""
-        means = self._means[name]
-        means.append(own / samples)
-        usual = fmean(means)
-        return own + (whole - samples) * (usual + _likeness(means, usual) * (means[-1] - usual))
-
-
-def _likeness(values: Sequence[float], mean: float) -> float:
-    """Returns the correlation of successive values, or 0 if that is negative."""
-    spread = sum((value - mean) ** 2 for value in values)
-    steps = sum((after - before) ** 2 for before, after in pairwise(values))
-    return max(0.0, 1 - steps * len(values) / (2 * spread * (len(values) - 1))) if steps else 0.0

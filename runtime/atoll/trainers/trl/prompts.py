@@ -19,6 +19,7 @@ import copy
 import functools
 import itertools
 import math
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -32,6 +33,7 @@ from atoll.data.samplers import samplers_of
 from atoll.data.shuffle import ONCE
 from atoll.errors import MisuseError
 from atoll.trainers.loaders import TrainerData, TrainerStep, data_of
+from atoll.trainers.trl.generations import what_differs
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -61,7 +63,7 @@ def prompts_of(
     trainer that does not repeat its samples."""
     plain, args = getattr(loader, "base_dataloader", loader), trainer.args
     samplers = [*samplers_of(plain)]
-    if (blocks := _blocks_of(trainer, samplers)) is None:
+    if (blocks := _blocks_of(trainer, loader, samplers)) is None:
         return None
     unknown = f"{type(trainer).__name__} has a loader whose groups of prompts atoll cannot tell"
     if isinstance(trainer.train_dataset, torch_data.IterableDataset):
@@ -95,44 +97,66 @@ def prompts_of(
     if data.shuffle is not None and order.get("shuffle"):  # as TRL's RepeatSampler does
         data = replace(data, shuffle=replace(data.shuffle, kind=ONCE, seed=seed))
     data = replace(data, repeats=blocks.repeats, stride=batches // accumulate)
-    parts = getattr(args, "steps_per_generation", None) or 0
+    parts = _parts_of(trainer)
     steps, rest = divmod(parts, accumulate)  # the optimizer steps that use a block up once
+    if not parts:
+        why = f"{type(trainer).__name__} needs a whole generation for a step"
+        return replace(data, cut=Cut(why_whole=why, noun="prompts"))
     if rest or not steps or data.arguments["batch_size"] != blocks.prompts:
         why = "its optimizer steps span several generations"
         return replace(data, cut=Cut(is_free=data.stride == 1, why_whole=why, noun="prompts"))
-    least = part.count * steps // math.gcd(blocks.group, part.count * steps)
-    shaped = functools.partial(_step_of, blocks, part.count, parts, steps)
-    return replace(data, cut=Cut(least=least, noun="prompts"), shaped=shaped)
+    # ms-swift's REAL loss compares the rows of a group.
+    unit = blocks.group if getattr(args, "loss_type", "") == "real" else 1
+    least = math.lcm(blocks.group, part.count * steps * unit) // blocks.group
+    shaped = functools.partial(_step_of, blocks, part.count, parts, steps, unit)
+    cut = Cut(least=least, noun="prompts", differs=what_differs(trainer))
+    return replace(data, cut=cut, shaped=shaped)
 
 
 def _step_of(
-    blocks: Blocks, processes: int, parts: int, steps: int, shape: StepShape
+    blocks: Blocks, processes: int, parts: int, steps: int, unit: int, shape: StepShape
 ) -> TrainerStep:
-    """Cuts an island's prompts into the fewest equal batches. Alone, a block has so many `parts`,
-    and takes so many optimizer `steps`."""
+    """Cuts an island's prompts into the fewest equal batches, of a multiple of `unit` rows. Alone,
+    a block has so many `parts`, and takes so many optimizer `steps`."""
     most = blocks.rows // processes // parts
     rows = shape.samples * blocks.group // processes // steps
-    size = next(size for size in range(min(most, rows), 0, -1) if not rows % size)
+    size = next(size for size in range(min(most, rows), 0, -unit) if not rows % size)
     own = steps * rows // size
     return TrainerStep(
         accumulate=rows // size,
         repeats=own * blocks.repeats // parts,
-        arguments={"steps_per_generation": own, "per_device_train_batch_size": size},
+        arguments={
+            "steps_per_generation": own,
+            "per_device_train_batch_size": size,
+            "generation_batch_size": shape.samples * blocks.group,
+        },
     )
 
 
-def _blocks_of(trainer: Trainer, samplers: list[Any]) -> Blocks | None:
+def _parts_of(trainer: Trainer) -> int:
+    """Returns the batches that a trainer makes of a block, or 0 if atoll cannot change them."""
+    home = sys.modules.get("trl.trainer.distillation_trainer")
+    if isinstance(trainer, getattr(home, "DistillationTrainer", ())):
+        return int(trainer.args.gradient_accumulation_steps)
+    if getattr(trainer.args, "async_generate", False):  # ms-swift then generates a step ahead.
+        return 0
+    return getattr(trainer.args, "steps_per_generation", None) or 0
+
+
+def _blocks_of(trainer: Trainer, loader: Any, samplers: list[Any]) -> Blocks | None:
     args = trainer.args
     for one in samplers:
-        if hasattr(one, "mini_repeat_count"):  # TRL's RepeatSampler
-            group, repeats = one.mini_repeat_count, one.repeat_count
-            return Blocks(prompts=one.batch_size, group=group, repeats=repeats)
-    if not (hasattr(trainer, "_buffered_inputs") and hasattr(args, "steps_per_generation")):
+        if hasattr(one, "mini_repeat_count"):  # TRL's RepeatSampler. Its loader may repeat too.
+            repeats = one.repeat_count * getattr(loader, "repeat_count", 1)
+            return Blocks(prompts=one.batch_size, group=one.mini_repeat_count, repeats=repeats)
+    if not (hasattr(trainer, "_buffered_inputs") and (parts := _parts_of(trainer))):
         return None
+    rows = args.per_device_train_batch_size * args.world_size * parts
+    group = getattr(args, "num_generations", 1)
     return Blocks(
-        prompts=args.generation_batch_size // args.num_generations,
-        group=args.num_generations,
-        repeats=args.steps_per_generation * getattr(args, "num_iterations", 1),
+        prompts=getattr(args, "generation_batch_size", rows) // group,
+        group=group,
+        repeats=parts * getattr(args, "num_iterations", 1),
     )
 
 

@@ -17,6 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from atoll.model.weights.finding import with_whole_state
+from atoll.trainers.tools.swift_rl import divide_generations
+from atoll.trainers.trl.generations import Generations
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -43,6 +45,8 @@ class TrlState:
                 overrides.set(callback, "on_step_end", lambda *_, **__: None)
         if getattr(trainer, "use_adaptive_entropy", False):
             self.keep["entropy bonus"] = _Attributes(trainer, _ENTROPY)
+        if hasattr(trainer, "_buffered_inputs"):
+            divide_generations(trainer, loop, Generations(trainer, loop, overrides), overrides)
 
     def seed_engine(self) -> None:
         """Gives the island its own seeds where an engine does not draw from the global generators.

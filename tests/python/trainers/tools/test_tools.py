@@ -5,6 +5,7 @@ Each tool has an environment of its own.
 
 import contextlib
 import itertools
+import json
 import os
 import re
 import signal
@@ -105,6 +106,12 @@ class Tool:
                 job.until(job.alive, PATIENCE_S)
             yield jobs
 
+    def run(self, folder, *words):
+        """Runs a script of the tool's environment as two islands."""
+        own = {"python": self._bin / "python", **self._options(folder)}
+        with launched.Job(folder / "logs", "--standalone", "--islands=2", *words, **own) as job:
+            assert job.process.wait(2 * PATIENCE_S) == 0, job.log()[-6000:]
+
     def check_result(self, sites, jobs):
         """The sites end with one adapter, which is as good as that of the plain run."""
         for job in jobs:
@@ -183,3 +190,32 @@ def test_a_job_survives_a_kill_and_resumes_from_the_tools_checkpoints(tool, tmp_
     # At a stream's end, a round counts on samples that the other island turns out not to have.
     rises = sum(later > earlier for earlier, later in itertools.pairwise(rates))
     assert rises <= EPOCHS * (tool.name != "llamafactory")
+
+
+@pytest.mark.full(share=SHARES["ms-swift"])
+def test_islands_divide_a_generation_of_swifts_grpo_and_its_refills(tmp_path_factory, tmp_path):
+    """An island has one of a generation's two prompts."""
+    plans = [{"scale_rewards": "batch", "loss_type": "dapo"}, {"scale_rewards": "gdpo"}]
+    plans.append({"dynamic_sample": True, "max_steps": 8})
+    script = Path(__file__).with_name("swift_updates.py")
+    tool = Tool("ms-swift", tmp_path_factory.mktemp("swift"))
+    tool.run(tmp_path, "--no-callback", script, json.dumps(plans))
+    batch, gdpo, _ = lines_of(tmp_path / "updates.jsonl")
+    assert max(batch["distance"], gdpo["distance"]) < 0.15
+    generations = [lines_of(tmp_path / f"island-{number}-dynamic") for number in (0, 1)]
+    assert {len(prompts) for island in generations for _, prompts in island} == {1}
+    first, second = (
+        {
+            number
+            for before, (step, own) in itertools.pairwise(island)
+            if before[0] == step
+            for number in own
+        }
+        for island in generations
+    )
+    assert min(len(first), len(second)) > 0
+    assert first.isdisjoint(second)
+
+
+def lines_of(path):
+    return [*map(json.loads, path.read_text().splitlines())]
