@@ -42,7 +42,9 @@ def report_of(folder: Path, recipe: Recipe) -> Path:
 
 def rehearse(recipe: Recipe, folder: Path) -> str:
     """Returns the report. The forecast of a kill needs the time of the rehearsal's own."""
-    command = [str(RECIPE), *recipe.arguments] if recipe.layers else trl_command(recipe, [folder])
+    command = [str(RECIPE), *recipe.arguments]
+    if not recipe.layers:  # A rehearsal takes a path for that of a script.
+        command = ["trl", *trl_command(recipe, [folder])[1:]]
     options = ["--json", link_of(recipe)]
     options += [f"--method-options=fragments={recipe.fragments}"] * bool(recipe.fragments)
     is_killed = any(job.is_killed for job in JOBS if job.recipe == recipe)
@@ -63,7 +65,7 @@ def rehearse(recipe: Recipe, folder: Path) -> str:
                 break
         report = json.loads(process.communicate()[0])
     if report["recipe"] is None:
-        raise SystemExit(f"{recipe.name} has no forecast: {report['forecast']}")
+        raise SystemExit(f"{recipe.name} has no forecast: {report['forecast'] or report['checks']}")
     checks = [check for check in report["checks"] if check["name"] == "kill"]
     return json.dumps({"checks": checks, "step": report["step"], "recipe": report["recipe"]}) + "\n"
 

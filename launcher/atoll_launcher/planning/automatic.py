@@ -44,8 +44,9 @@ def predict_auto(
 ) -> AutoPrediction:
     """Predicts the whole run. Slow islands take fewer steps, and the others make up for them.
 
-    `bus_s` is that of a `Fit`. It lengthens an exchange, and the steps beside it. The islands
-    divide a `recipe`'s batch, so all take every step, and slow ones get smaller shares.
+    `bus_s` is that of a `Fit`. It lengthens an exchange, and the steps beside it, and so does a
+    `recipe`'s time for a round. The islands divide that recipe's batch, so all take every step, and
+    slow ones get smaller shares.
     """
     network = wires.network
     step_s = equal_s = float(network.step_s.min())
@@ -53,9 +54,11 @@ def predict_auto(
     if recipe is not None:
         speeds, steps = recipe.speeds(network.step_s), job.steps
         step_s = equal_s = recipe.equal_step_s(speeds)
-        if speeds.max() > policy._SLOWER * speeds.min():
+        if speeds.max() > policy.SLOWER * speeds.min():
             step_s = min(equal_s, recipe.balanced_step_s(speeds))
     fragments = (recipe.fragments if recipe else 0) or rules.fragments_for(job.params)
+    bus_s = max(bus_s, recipe.round_s if recipe else 0.0)
+    own_s = max(forecast.working_s([({}, 1)], fragments), bus_s)
     for codec in (rules.FINE, rules.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
@@ -65,6 +68,7 @@ def predict_auto(
             step=0,
             total_steps=steps,
             exchange_steps=cost,
+            own_steps=own_s / step_s,
             largest=1 / fragments,
         )
         if rules.affords_every_step(run):
@@ -73,9 +77,7 @@ def predict_auto(
     rounds = sum(count for _, count in stretches)
     settings = rules.choose(replace(run, step=int(steps / 2)), {"codec": codec})
     waited = forecast.waited_steps(stretches, cost, fragments)
-    round_s = max(bus_s, recipe.round_s if recipe else 0.0)
-    working_s = max(forecast.working_s(stretches, fragments), rounds * round_s)
-    spent_s = {"steps": steps * step_s, "exchanges": waited * step_s + working_s}
+    spent_s = {"steps": steps * step_s, "exchanges": waited * step_s + rounds * own_s}
     if recipe is not None:
         spent_s["steps"] += _unbalanced_steps(stretches, steps) * (equal_s - step_s)
         spent_s["exchanges"] += recipe.stops(job.steps) * cost * step_s
@@ -99,7 +101,7 @@ def predict_auto(
 def _unbalanced_steps(stretches: Sequence[forecast.Stretch], steps: float) -> float:
     """Returns the steps before `Auto` has noticed that an island is slow."""
     lengths = (chosen["sync_every"] for chosen, count in stretches for _ in range(count))
-    return float(min(steps, sum(islice(lengths, policy._FIRST_ROUNDS + policy._HISTORY))))
+    return float(min(steps, sum(islice(lengths, policy.FIRST_ROUNDS + policy.HISTORY))))
 
 
 def exchange_s(job: Job, wires: Wires) -> float:

@@ -51,6 +51,11 @@ _STEP_TOKENS = (256, 1 << 24)
 _IN_TOKENS = ("tokens", "batch", "gpus")
 _OTHER_RUN = (*_IN_TOKENS, "model", "params", "trained", "lora", "mfu")
 """With any of these, a rehearsal's step is scaled to a run that it has not timed."""
+_GROWN = (
+    "The rehearsed batch cannot be divided among {:,} sites, so it grows, and the run has fewer "
+    "steps than its recipe."
+)
+_FEWEST_TOKENS = 10_000
 _MOST_YEARS = 30
 _YEAR_S = 365 * 86_400
 
@@ -126,7 +131,6 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
     Raises MisuseError, with a question if a value is missing or absurd.
     """
     measured = None if options["rehearsal"] is None else read_step(options["rehearsal"])
-    caveat = ""
     if measured is not None:
         if options["step_s"] is not None:
             raise MisuseError("--step-s and --rehearsal both give the step; leave one out")
@@ -135,10 +139,6 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
             sites = options["islands"] or from_file(options["links"], 1.0).islands
             if sites <= measured.parts:
                 return _of_recipe(options, measured, measured.recipe, sites)
-            caveat = (
-                f"The batch cannot be divided among more than {measured.parts:,} sites, so it "
-                "grows, and the run has fewer steps than its recipe."
-            )
         options = _with_measured(options, measured)
     shape = shape_of(options)
     if measured and not measured.tokens and not any(options[name] for name in _IN_TOKENS):
@@ -187,6 +187,7 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
     lone_batch = min(batch, max(usual_batch(tokens), min(least, batch / islands)))
     if measured and measured.parts and "rehearsed" in assumed["batch"]:
         lone_batch = batch / measured.growth(islands)  # One site runs the recipe as it is.
+    is_grown = measured and "rehearsed" in assumed["batch"] and measured.growth(islands) > 1
     question = Question(
         request=parse_request(same),
         shape=shape,
@@ -197,7 +198,7 @@ def derive(options: Mapping[str, Any]) -> tuple[Question, dict[str, Any]]:
         egress=_egress(options),
         trial_results=options["trial"],
         is_fine_tune=counts_as_fine_tune(shape.params, trained, tokens) and not options["trial"],
-        caveat=caveat,
+        caveat=_GROWN.format(islands) if is_grown else "",
         assumed={
             **_question(options),
             "model": _describe_model(shape, step),
@@ -239,8 +240,9 @@ def _with_measured(options: Mapping[str, Any], measured: MeasuredStep) -> Mappin
         known = {"params": str(measured.params), "layers": measured.layers or None}
         if options["lora"] is None:
             known["trained"] = str(measured.trained_params or measured.params)
-    if measured.recipe and measured.tokens and options["steps"] is None:
-        known["tokens"] = str(measured.recipe.steps * measured.tokens)
+    tokens = measured.recipe.steps * measured.tokens if measured.recipe else 0
+    if tokens >= _FEWEST_TOKENS and options["steps"] is None:
+        known["tokens"] = str(tokens)
     if not measured.tokens and (measured.gpus or options["gpus"] is None):
         known["step_s"] = measured.seconds
     return {**options, **{name: x for name, x in known.items() if options[name] is None}}
@@ -348,7 +350,7 @@ def _run(
     GPU of a site."""
     tokens: float | None = _count(options, "tokens")
     steps, batch = _count(options, "steps"), _batch(options["batch"], shape, islands)
-    if tokens is not None and tokens < 10_000:
+    if tokens is not None and tokens < _FEWEST_TOKENS:
         raise MisuseError(
             f"a run of {tokens:,} tokens? Write billions like 20B, and the tokens of one pass on "
             "one GPU as --pass-tokens"

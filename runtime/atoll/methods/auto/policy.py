@@ -31,11 +31,11 @@ from atoll.model.flat.encoded import CODECS
 from atoll.system.options import codec_name
 from atoll.transport.state.fetch import SMALLEST_PART
 
-_HISTORY = 7
+HISTORY = 7
 """Measurements are medians over this many rounds, which hides evaluations and joins."""
-_SLOWER = 1.4
+SLOWER = 1.4
 """An island takes fewer steps if its steps last this many times as long as the fastest's."""
-_FIRST_ROUNDS = 2
+FIRST_ROUNDS = 2
 """These rounds are planned before any report."""
 _ENDING_ROUNDS = 4
 """A job that goes on for so many rounds after its expected end has a loop for each pass. It keeps
@@ -125,7 +125,7 @@ class AutoPolicy:
         divides = "fair steps" in memory
         averaged = progress_state.steps_of(round_ - 3, 1) + recipe.MOMENTUM_STEPS * divides
         memory["gain"] = recipe.steady_gain(agreement, islands, averaged, memory.get("gain"))
-        memory.setdefault("sent", _FIRST_ROUNDS * self._bytes(self.first["codec"], islands))
+        memory.setdefault("sent", FIRST_ROUNDS * self._bytes(self.first["codec"], islands))
         if self.budget is not None:
             memory |= _other_costs(memory, reports)
         given = {**self.given, **progress_state.pinned}
@@ -154,7 +154,7 @@ class AutoPolicy:
             divides=divides,
         )
         is_roomy = recipe.affords_every_step(self._with_codec(now, memory, recipe.FINE))
-        is_measured = islands > 1 and len(memory["exchanges"]) == _HISTORY
+        is_measured = islands > 1 and len(memory["exchanges"]) == HISTORY
         codec = given.get("codec", recipe.FINE if is_roomy and is_measured else recipe.COARSE)
         chosen = {**recipe.choose(self._with_codec(now, memory, codec), given), "codec": codec}
         # Damping cannot begin gradually, and lengthens a step by a third.
@@ -261,7 +261,7 @@ def _remembered(
     memory: Mapping[str, Any], timings: Sequence[Timing], bits: float
 ) -> dict[str, Any]:
     def added(recent: Sequence[Any], value: object) -> list[Any]:
-        return [*recent, value][-_HISTORY:] if value else [*recent]
+        return [*recent, value][-HISTORY:] if value else [*recent]
 
     # The island that came last has waited for no other.
     exchange_s = min((one.exchange_s for one in timings if one.exchange_s), default=0)
@@ -318,7 +318,7 @@ def _with_joiner(
     if islands > islands_before:
         seconds = recipe.exchange_with_joiner(joiner_s, islands)
         if seconds > recipe.SLOWER_LINK * median_low([s for s, _ in memory["exchanges"]] or [0.0]):
-            updated["exchanges"] = [[seconds, joiner_bits]] * (_HISTORY // 2)
+            updated["exchanges"] = [[seconds, joiner_bits]] * (HISTORY // 2)
     elif replay_s:
         updated["joiner"] = [replay_s, bits, islands]
     return updated
@@ -331,12 +331,12 @@ def _replay_steps(memory: Mapping[str, Any]) -> float:
 
 def _slow_steps(steps_s: Mapping[str, Sequence[float]], steps: int) -> dict[str, int]:
     """Returns the steps that each slow island takes while the fastest takes `steps`."""
-    known = {name: recent for name, recent in steps_s.items() if len(recent) == _HISTORY}
+    known = {name: recent for name, recent in steps_s.items() if len(recent) == HISTORY}
     fastest_s = min(map(median_low, known.values()), default=0.0)
     return {
         name: max(1, round(steps * fastest_s / median_low(recent)))
         for name, recent in known.items()
-        if sorted(recent)[1] > _SLOWER * fastest_s
+        if sorted(recent)[1] > SLOWER * fastest_s
     }
 
 

@@ -282,7 +282,7 @@ def test_sites_divide_a_rehearsed_batch_as_far_as_it_goes(ask, tmp_path, parts, 
     (tmp_path / "r.json").write_text(json.dumps({"step": step | {"parts": parts}}))
     found = ask(f"--rehearsal {tmp_path / 'r.json'} {SITES} --tokens 18B")
     assert (found["hours_alone"], found["batch"]) == (100, batch)
-    assert (found["batch_factor"] == 1) == (parts == 16)
+    assert (found["batch_factor"] == 1) == (found["caveat"] == "") == (parts == 16)
 
 
 def test_a_rehearsal_without_tokens_is_planned_in_steps(ask, tmp_path):

@@ -1,6 +1,7 @@
 """`atoll plan` counts the time for which an outer state occupies a node's bus."""
 
 import json
+import math
 
 import pytest
 
@@ -19,7 +20,9 @@ def cost_of(run_cli, gpus):
 def test_the_forecast_for_a_paged_state_is_near_the_measured_cost(run_cli, monkeypatch):
     assert cost_of(run_cli, "1xH200") < 0.06
     monkeypatch.setattr("atoll.methods.planning.node.spare_bytes", lambda *_: 0)
-    assert cost_of(run_cli, "1xH200") == pytest.approx(0.21, abs=0.05)
+    with_longer_rounds = cost_of(run_cli, "1xH200")
+    monkeypatch.setattr("atoll.methods.auto.recipe._WORKING", math.inf)  # as in that release
+    assert with_longer_rounds < cost_of(run_cli, "1xH200") == pytest.approx(0.21, abs=0.05)
 
 
 def test_eight_gpus_share_the_buses_of_four(run_cli, monkeypatch):

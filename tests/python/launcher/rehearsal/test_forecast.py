@@ -192,7 +192,7 @@ def test_a_site_that_is_away_lengthens_the_run_by_its_share(ask):
 
 def test_more_sites_than_the_batch_has_parts_do_not_take_the_recipe(ask):
     found = ask(rehearsed(parts=2), "--sites 4 --link 1gbit")
-    assert "cannot be divided among more than 2 sites" in found["caveat"]
+    assert "cannot be divided among 4 sites" in found["caveat"]
     assert (found["tokens"], found["batch"]) == (3_200_000, 6400)
 
 
