@@ -41,17 +41,10 @@ def test_a_job_has_the_recipes_loss_or_says_what_differs(library, seed):
 
 
 @pytest.mark.processes
+@pytest.mark.full(share=3)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("library", "backend", "seed"),
-    [
-        pytest.param(*case, seed, marks=pytest.mark.full(share=seed))
-        for seed, case in enumerate(
-            (library, backend) for library, own in loss_seeds.BACKENDS.items() for backend in own
-        )
-    ],
-)
-def test_so_it_is_on_every_backend(library, backend, seed, tmp_path):
-    pytest.importorskip("deepspeed" if backend.startswith("zero") else library)
-    for outcome in loss_seeds.run_on(backend, library, seed, tmp_path):
+def test_so_it_is_on_islands_of_two_processes_with_zero_3(tmp_path):
+    """`loss_seeds.py --backend` runs the other backends."""
+    pytest.importorskip("deepspeed")
+    for outcome in loss_seeds.run_on("zero3", "transformers", 3, tmp_path):
         assert not outcome.faults, str(outcome)
