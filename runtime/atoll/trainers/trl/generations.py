@@ -96,7 +96,7 @@ class Generations:
 
 def normalized(rewards: torch.Tensor, group: int) -> torch.Tensor:
     """Scales each function's rewards within each group. Both have the shape (rows, functions)."""
-    grouped = rewards.unflatten(0, (-1, group))
+    grouped = rewards.reshape(-1, group, rewards.shape[1])
     centered = grouped - grouped.nanmean(dim=1, keepdim=True)
     spread = centered.square().nanmean(dim=1, keepdim=True).sqrt()
     return (centered / (spread + _EPSILON)).flatten(0, 1)

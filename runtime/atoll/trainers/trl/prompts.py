@@ -135,12 +135,12 @@ def _step_of(
 
 def _parts_of(trainer: Trainer) -> int:
     """Returns the batches that a trainer makes of a block, or 0 if atoll cannot change them."""
-    home = sys.modules.get("trl.trainer.distillation_trainer")
+    home, args = sys.modules.get("trl.trainer.distillation_trainer"), trainer.args
     if isinstance(trainer, getattr(home, "DistillationTrainer", ())):
-        return int(trainer.args.gradient_accumulation_steps)
-    if getattr(trainer.args, "async_generate", False):  # ms-swift then generates a step ahead.
+        return int(args.gradient_accumulation_steps)
+    if getattr(args, "async_generate", False):  # ms-swift then generates a step ahead.
         return 0
-    return getattr(trainer.args, "steps_per_generation", None) or 0
+    return getattr(args, "steps_per_generation", None) or 0
 
 
 def _blocks_of(trainer: Trainer, loader: Any, samplers: list[Any]) -> Blocks | None:
