@@ -127,7 +127,7 @@ LIGHTNING = Library(
         "_last_checkpoint_saved _last_global_step_saved _should_skip_saving_checkpoint",
     },
     uses="_defer_save_until_validation _latest_update_step _average_model _swa_scheduler "
-    "_train_progress_bar _computed _defaults _forward_cache _reductions _update_count _modules",
+    "_train_progress_bar _computed _defaults _forward_cache _reductions _update_count",
 )
 DEEPSPEED = Library(
     name="deepspeed",

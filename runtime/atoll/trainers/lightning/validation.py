@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from atoll.model.tensors import children_of
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.lightning.classes import classes
 from atoll.trainers.loop.evaluation import Evaluation, raise_if_any
@@ -98,7 +99,7 @@ class Validations:
                 meanwhile.set(module, name, partial(_note, calls, "", name))
             for path, metric in self._copies.items():
                 parent, _, name = path.rpartition(".")
-                children = module.get_submodule(parent)._modules
+                children = children_of(module.get_submodule(parent))
                 meanwhile.callback(children.__setitem__, name, children[name])
                 children[name] = _StandIn(calls, path, metric)
             output = trainer.strategy.validation_step(*arguments)
