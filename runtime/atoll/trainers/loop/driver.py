@@ -176,6 +176,8 @@ class Driver:
         """Yields a batch as often as the trainer takes it."""
         steps, step, feeding = self.engine.method.steps_taken, self.last_step, self.feeding
         assert feeding is not None
+        if self._follow_job and not (drawn.shape.index or self._losses) and self.engine.round.ends:
+            self._follow_results()
         weight = feeding.weighing.weight(drawn, step, feeding.verdict) if step.whole else 1.0
         for _ in range(step.repeats):
             yield Batch(drawn.batch, drawn.shape.index, step, weight)
@@ -224,9 +226,15 @@ class Driver:
             self.note(record)
             if self._follow_job is not None:
                 self._follow_job()
-                if not record.trains:  # Two results would otherwise arrive at once.
-                    self.engine.method.wait_for_ops()
+            if not record.trains:
+                self._follow_results()
         return record if isinstance(record, Drawn) else None
+
+    def _follow_results(self) -> None:
+        """Precedes the end of a round, whose result may arrive together with the one before."""
+        if self._follow_job is not None:
+            self.engine.method.wait_for_ops()
+            self._follow_job()
 
     def _round_ended(self) -> None:
         engine, feeding = self.engine, self.feeding
@@ -303,6 +311,7 @@ class Driver:
     def _end_round(self, *, even_if_idle: bool = False) -> None:
         is_open = self.feeding.is_in_round if self.feeding else self.engine.steps_in_round
         if is_open or even_if_idle:
+            self._follow_results()
             self.engine.method.end_round()
             self._round_ended()
 
