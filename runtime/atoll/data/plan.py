@@ -49,7 +49,7 @@ class Plan:
     is_free: bool = False
     """Whether that part may have any number of batches. Otherwise it has `accumulate`."""
     verdict: str = ""
-    """What a check has found of a trainer's loss, as the text of a `Verdict`."""
+    """The text of a `Verdict`, which says how far the trainer's batch may be cut."""
     follows_loader: bool = False
     """Whether a lone island has a trainer's own batches and random numbers; not so up to 0.7."""
     shuffle: int = 0

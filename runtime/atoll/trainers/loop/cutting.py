@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 TOLERANCE = 0.5
 """Parts may miss a batch's loss by this many standard deviations of that loss among batches."""
 BATCHES = 8
-"""So many give that ratio to about a third."""
+"""The check compares this many batches, which gives their standard deviation to about a third."""
 _MOST_PARTS = 16
 """A loss that is not exact is tried in so many parts at most, which bounds the check's time."""
 _CHANCE = 2.5

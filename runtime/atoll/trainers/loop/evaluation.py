@@ -52,7 +52,7 @@ as when loading its batches takes more time than computing them."""
 
 
 class Evaluations:
-    """What the evaluations of one training have in common."""
+    """Decides which evaluations of a training are divided, and holds their channel."""
 
     def __init__(self, engine: Engine, kept: KeptState) -> None:
         self.engine, self._kept, self.channel = engine, kept, EvaluationChannel(engine)

@@ -1,4 +1,4 @@
-"""What the scripts of `loss_programs` import.
+"""The scripts of `loss_programs` import their helpers from this module.
 
 As a program, `loss_reports.py BACKEND SCRIPT...` runs them in turn on real processes.
 """
