@@ -37,7 +37,7 @@ import forked
 import launched
 from atoll.session import data_calls
 
-ROUNDING = 0.02
+ROUNDING = 0.01
 """An update changes a weight's last ten bits or so, and moves the later gradients a little."""
 BACKENDS = {
     "transformers": ("ddp", "fsdp", "zero2", "zero3"),
