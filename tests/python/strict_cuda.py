@@ -363,7 +363,7 @@ def install():
 
     def one_kernel(device):
         """The whole probe takes five seconds in the interpreter."""
-        encoded.divide(torch.ones(1, device=device), 1.0)
+        encoded.divide(torch.ones(1, device=device), 2.0)
         return {}
 
     mode.whole_probe, probe._exchange = probe._exchange, one_kernel

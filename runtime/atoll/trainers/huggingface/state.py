@@ -48,6 +48,7 @@ class TrainerParts:
         """The job's best step if it is not on this disk, and the metric of the best that is."""
         callbacks = trainer.callback_handler.callbacks
         known = [trainer, trainer.model, trainer.lr_scheduler, trainer.state, *callbacks]
+        known.append(trainer.optimizer)  # It may train a loss's weights, which the job keeps.
         if any(one.__module__.startswith("sentence_transformers.") for one in type(trainer).mro()):
             known.append(getattr(trainer, "accum_loss_components", trainer))  # sums for the log
         kept.parts |= {

@@ -25,6 +25,7 @@ from torch.nn.utils import prune
 
 from atoll.model.objects.packed import Packed, Unsendable, shard_like
 from atoll.model.objects.stateful import has_state, memory_of, stateful_of
+from atoll.model.optimizers import stepped_by
 from atoll.restoring import frames
 from atoll.restoring.fingerprints import Fingerprints, names_of
 from atoll.restoring.switches import Switches
@@ -136,6 +137,8 @@ class _Attributes:
         self._known = {id(one): one for one in known}
         models = [one for one in known if isinstance(one, torch.nn.Module)]
         self._parameters = {id(one) for model in models for one in model.parameters()}
+        optimizers = (owner for owner in known if isinstance(owner, torch.optim.Optimizer))
+        self._parameters |= {id(tensor) for inner in optimizers for tensor in stepped_by(inner)}
         layers = {id(layer) for model in models for layer in model.modules()}
         apart = self._known.keys() | self._parameters | layers
         self._prints = Fingerprints(lambda: apart, set())

@@ -136,6 +136,7 @@ class Conduct:
     def _stage(self, stage, *anchor):
         rounds, before = self._rounds, next(self._copies)
         is_blocking = self._is_auto and not (rounds.settings["delay_steps"] or rounds.in_flight)
+        is_blocking &= not rounds.controller.ends_open(rounds.running)
         staged = stage(*anchor)
         self._buffers[id(staged.buffer)], staged_copies = (
             staged.buffer,
