@@ -41,6 +41,7 @@ def predict_auto(
     *,
     recipe: TimedRecipe | None = None,
     faults: FailureModel | None = None,
+    fine_tunes: bool = False,
 ) -> AutoPrediction:
     """Predicts the whole run. Slow islands take fewer steps, and the others make up for them.
 
@@ -70,6 +71,7 @@ def predict_auto(
             exchange_steps=cost,
             own_steps=own_s / step_s,
             largest=1 / fragments,
+            fine_tunes=fine_tunes,
         )
         if rules.affords_every_step(run):
             break
@@ -79,7 +81,8 @@ def predict_auto(
     waited = forecast.waited_steps(stretches, cost, fragments)
     spent_s = {"steps": steps * step_s, "exchanges": waited * step_s + rounds * own_s}
     if recipe is not None:
-        spent_s["steps"] += _unbalanced_steps(stretches, steps) * (equal_s - step_s)
+        is_clear = policy.is_clearly_slow(equal_s, equal_s * speeds.min() / speeds.max())
+        spent_s["steps"] += _unbalanced_steps(stretches, steps, is_clear) * (equal_s - step_s)
         spent_s["exchanges"] += recipe.stops(job.steps) * cost * step_s
         spent_s["evaluations and saves"] = recipe.paused_s(job.steps, speeds, network.latency_s)
         spent_s["start and exit"] = recipe.start_s + recipe.end_s
@@ -98,10 +101,11 @@ def predict_auto(
     )
 
 
-def _unbalanced_steps(stretches: Sequence[forecast.Stretch], steps: float) -> float:
+def _unbalanced_steps(stretches: Sequence[forecast.Stretch], steps: float, is_clear: bool) -> float:
     """Returns the steps before `Auto` has noticed that an island is slow."""
     lengths = (chosen["sync_every"] for chosen, count in stretches for _ in range(count))
-    return float(min(steps, sum(islice(lengths, policy.FIRST_ROUNDS + policy.HISTORY))))
+    rounds = policy.FIRST_ROUNDS + (policy.SHORT_HISTORY if is_clear else policy.HISTORY)
+    return float(min(steps, sum(islice(lengths, rounds))))
 
 
 def exchange_s(job: Job, wires: Wires) -> float:

@@ -81,7 +81,10 @@ def outlook_of(question: Question, wires: Wires, scale: float = 1.0) -> Outlook:
         factor = tokens_for_batch(batch, instead_of=question.lone_batch, tokens=question.tokens)
     site = question.site if question.site and question.site.node.gpu_bytes else None
     bus_s = 0.0 if site is None else auto_fit(question.shape, site.node, question.step).bus_s
-    auto = predict_auto(job, wires, bus_s, recipe=question.recipe, faults=question.faults)
+    recipe, fine_tunes = question.recipe, question.is_fine_tune
+    auto = predict_auto(
+        job, wires, bus_s, recipe=recipe, faults=question.faults, fine_tunes=fine_tunes
+    )
     loss = question.loss_cost(wires.network.islands, auto.rounds)
     return Outlook(
         auto=auto,

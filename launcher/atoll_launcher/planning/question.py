@@ -10,6 +10,7 @@ from typing import Any
 
 from atoll.control.monitoring.phrases import plural
 from atoll.errors import MisuseError
+from atoll.methods.auto.recipe import counts_as_fine_tune
 from atoll.methods.planning.goodput import FailureModel
 from atoll.methods.planning.loss_cost import (
     TOKENS_PER_PARAM,
@@ -105,11 +106,6 @@ class Question:
     @property
     def tokens(self) -> float | None:
         return self.batch and self.batch * self.request.job.steps
-
-
-def counts_as_fine_tune(params: float, trained: float, tokens: float) -> bool:
-    """No pretraining freezes most weights, or has fewer tokens than parameters."""
-    return trained < params / 2 or 0 < tokens < params
 
 
 def in_steps(options: Mapping[str, Any]) -> Question:

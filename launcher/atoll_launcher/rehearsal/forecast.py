@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from atoll.control.monitoring.phrases import link_rate, plural
+from atoll.methods.auto.recipe import counts_as_fine_tune
 from atoll.methods.planning.job import Job
 from atoll.methods.planning.network import payload_share, uniform
 from atoll.methods.planning.traffic import Wires
 from atoll_launcher.planning.automatic import AutoPrediction, predict_auto
 from atoll_launcher.planning.outlook import WORTH
-from atoll_launcher.planning.question import counts_as_fine_tune
 from atoll_launcher.planning.timed_recipe import TimedRecipe
 from atoll_launcher.rehearsal.costs import measured_step, timed
 from atoll_launcher.rehearsal.evidence import Evidence, Record, Seen, Trouble, Why

@@ -302,6 +302,12 @@ def test_a_fast_line_gets_a_finer_codec_and_a_slow_island_fewer_steps():
     assert rounds_of(2000, 4, speeds=(1, 1.1, 2))[-9]["slow"] == {"island-2": 5}
 
 
+@pytest.mark.parametrize(("steps_s", "rounds"), [((1, 3), 4), ((1, 1.6), 8), ((0.01, 0.03), 8)])
+def test_an_island_that_is_far_slower_is_known_sooner(steps_s, rounds):
+    plans = rounds_of(2000, 4, speeds=steps_s)
+    assert ["slow" in plan for plan in plans].index(True) == rounds
+
+
 def test_the_steady_gain_is_what_averaging_takes_from_a_step():
     cases = [(0.7, 4, 1), (0.7, 4, 30), (-0.2, 4, 1), (1, 4, 30), (0.1, 1, 30), (0.1, 2, 30)]
     assert [recipe.steady_gain(*case) for case in cases] == [1.4, 2, 2, 1, 1, 1.4]
@@ -348,8 +354,21 @@ def test_a_divided_job_with_fewer_tokens_than_parameters_keeps_its_recipes_sched
     memory = memory | {"warms_up": True, "exchanges": [[10, 2.125]]}
     state = ProgressState(done=Work(20, 20, 20), goal=Work(steps=600), memory=memory)
     reports = [RoundReport(work=Work(1, 1, 1), timing=Timing("a", 1.0, 10.0, 0.5, load=load))]
-    plan, _ = AutoPolicy(parameters=parameters).choose(state, reports, round_=7, islands=4)
-    assert ("warm_up" in plan) == warms_up
+    policy = AutoPolicy(parameters=parameters, numel=parameters)
+    assert ("warm_up" in policy.choose(state, reports, round_=7, islands=4)[0]) == warms_up
+
+
+@settings(derandomize=True, max_examples=300, deadline=None)
+@given(st.floats(0.05, 300), st.integers(100, 10**5), st.integers(2, 16))
+def test_a_fine_tune_of_few_rounds_takes_its_recipes_steps_without_a_lag(cost, steps, islands):
+    plan = in_mid_run(cost, steps, islands=islands, fine_tunes=True)
+    assert plan["inner_gain"] * outer_gain(plan) == pytest.approx(plan["steady_gain"], rel=0.01)
+    assert plan["outer_lr"] <= 0.8 * largest_stable_lr(plan["outer_momentum"], is_late=False)
+    if steps / plan["sync_every"] < 50:
+        assert not plan["outer_momentum"]
+        assert plan["outer_lr"] == 1.6 or plan["sync_every"] < 8
+    end = recipe.Situation(islands=islands, step=steps - 1, total_steps=steps, exchange_steps=cost)
+    assert outer_gain(plan | recipe.for_last_exchange(end, plan, {})) == 1
 
 
 @pytest.mark.parametrize("common", [0.0, 0.05, 0.2, 0.6])

@@ -35,6 +35,8 @@ HISTORY = 7
 """Measurements are medians over this many rounds, which hides evaluations and joins."""
 SLOWER = 1.4
 """An island takes fewer steps if its steps last this many times as long as the fastest's."""
+_CLEARLY_SLOWER, _LONG_STEP_S, SHORT_HISTORY = 2.0, 1.0, 3
+"""An island whose steps are so many times slower, and so long, is known after this many rounds."""
 FIRST_ROUNDS = 2
 """These rounds are planned before any report."""
 _ENDING_ROUNDS = 4
@@ -134,7 +136,8 @@ class AutoPolicy:
         one_pass = progress_of(progress_state.done, Work(samples=self.samples())).total_steps
         if total and divides and memory["quiets"] and (done := progress_state.done).steps:
             tokens = min(total, one_pass or total) * done.tokens / done.steps
-            memory.setdefault("fine-tunes", tokens < self.parameters)
+            fine_tunes = recipe.counts_as_fine_tune(self.parameters, self.numel, tokens)
+            memory.setdefault("fine-tunes", fine_tunes)
         now = recipe.Situation(
             islands=islands,
             step=step,
@@ -149,7 +152,8 @@ class AutoPolicy:
             steady_gain=memory["gain"],
             normalizes=self.normalizes,
             is_known=self.is_known,
-            warms_up=memory["warms_up"] and not memory.get("fine-tunes"),
+            warms_up=memory["warms_up"],
+            fine_tunes=memory.get("fine-tunes", False),
             quiets=memory["quiets"],
             divides=divides,
         )
@@ -331,13 +335,18 @@ def _replay_steps(memory: Mapping[str, Any]) -> float:
 
 def _slow_steps(steps_s: Mapping[str, Sequence[float]], steps: int) -> dict[str, int]:
     """Returns the steps that each slow island takes while the fastest takes `steps`."""
-    known = {name: recent for name, recent in steps_s.items() if len(recent) == HISTORY}
+    known = {name: recent for name, recent in steps_s.items() if len(recent) >= SHORT_HISTORY}
     fastest_s = min(map(median_low, known.values()), default=0.0)
     return {
         name: max(1, round(steps * fastest_s / median_low(recent)))
         for name, recent in known.items()
-        if sorted(recent)[1] > SLOWER * fastest_s
+        if is_clearly_slow(min(recent), fastest_s)
+        or (len(recent) == HISTORY and sorted(recent)[1] > SLOWER * fastest_s)
     }
+
+
+def is_clearly_slow(step_s: float, fastest_s: float) -> bool:
+    return step_s > max(_CLEARLY_SLOWER * fastest_s, _LONG_STEP_S)
 
 
 def _overlaps(settings: Settings) -> bool:

@@ -73,6 +73,9 @@ _SHORT = 5
 """Over rounds as short as this, an outer momentum would only add lag to Adam's own."""
 _MOST_HORIZON, _MOST_LATE_HORIZON = 10, 5
 """A momentum of 0.9, and of 0.8 with a delay, which narrows the range of stable rates."""
+_FEW_ROUNDS, _LONGEST_STEP = 50, 1.6
+"""A fine-tune of fewer rounds would lag behind its recipe with a momentum. Its outer step is up to
+this much longer instead. A step of 2 would never settle in the directions that a round solves."""
 _LEAD = 1.25
 """Two bits keep 0.88 of a normal vector, and a Delta is rounded twice. Error feedback brings the
 rest a round late, which an outer momentum makes costly."""
@@ -113,7 +116,7 @@ class Situation:
         normalizes: Whether the inner optimizer takes steps of a fixed length, as Adam does.
         is_known: Whether atoll knows all inner optimizers.
         warms_up: False for a job that release 0.4 or an earlier one began, which keeps its rules.
-            A fine-tune with a divided batch also follows its recipe better without a warm-up.
+        fine_tunes: See `counts_as_fine_tune`. Such a job follows its recipe without a warm-up.
         quiets: False for a job that release 0.7 or an earlier one began. See `QUIET`.
         divides: Whether the islands divide the job's batch.
     """
@@ -134,6 +137,7 @@ class Situation:
     normalizes: bool = True
     is_known: bool = True
     warms_up: bool = True
+    fine_tunes: bool = False
     quiets: bool = True
     divides: bool = False
 
@@ -149,6 +153,11 @@ class Situation:
 def fragments_for(parameters: int) -> int:
     """Returns in how many fragments a model is exchanged."""
     return next((count for least, count in _FRAGMENTS.items() if parameters >= least), 1)
+
+
+def counts_as_fine_tune(parameters: float, trained: float, tokens: float) -> bool:
+    """No pretraining freezes most weights, or has fewer tokens in a pass than parameters."""
+    return trained < parameters / 2 or 0 < tokens < parameters
 
 
 def choose(now: Situation, given: Settings) -> dict[str, Any]:
@@ -167,6 +176,9 @@ def choose(now: Situation, given: Settings) -> dict[str, Any]:
         rounds = min(rounds, max(1.0, lost / fixed_gain))
     momentum = given.get("outer_momentum", round(1 - 1 / rounds, 2))
     rate = given.get("outer_lr", _outer_rate(momentum))
+    is_free = not (fixed_gain or given.keys() & {"outer_lr", "outer_momentum"})
+    if now.fine_tunes and is_free and now.length < _FEW_ROUNDS * steps:
+        rate, momentum = round(min(rounds, _LONGEST_STEP), 2), 0.0
     inner = {"inner_gain": 1.0, UNAIDED: True}
     if fixed_gain != 1:
         inner = _inner_gains(lost if now.normalizes else 1.0, rate, momentum, given)
@@ -220,18 +232,20 @@ def warm_up(now: Situation, steps: int) -> float:
     missing = (1 - _FIRST_PART) * max(0.0, 1 - (now.step + steps / 2) / rising)
     even = (1 - missing) / (1 - (1 - _FIRST_PART) / 2 * rising / length)
     owed = 1 + now.shortened / max(steps, length - now.step)
-    return min(even, owed) if now.warms_up and now.normalizes else 1.0
+    return min(even, owed) if now.warms_up and now.normalizes and not now.fine_tunes else 1.0
 
 
 def for_last_exchange(now: Situation, chosen: Settings, given: Settings) -> dict[str, float]:
     """Returns what replaces the outer step's settings if the round has a fragment's last exchange.
 
-    A momentum looks ahead, and later steps correct where it overshoots. None follow here, so the
-    islands' mean is the better model. Fragments that take turns end in the next round.
+    A momentum or a longer step looks ahead, and later steps correct where it overshoots. None
+    follow here, so the islands' mean is the better model. Fragments that take turns end in the
+    next round.
     """
     ahead = chosen["sync_every"] * (2 if now.fragments > 1 and chosen["delay_steps"] else 1)
     is_last = now.total_steps is not None and now.step + ahead >= now.total_steps
-    is_free = chosen["outer_momentum"] and not given.keys() & {"outer_lr", "outer_momentum"}
+    looks_ahead = chosen["outer_momentum"] or chosen["outer_lr"] > 1
+    is_free = looks_ahead and not given.keys() & {"outer_lr", "outer_momentum"}
     return {"outer_lr": 1.0, "outer_momentum": 0.0} if is_last and is_free else {}
 
 
