@@ -43,8 +43,8 @@ def report_of(folder: Path, recipe: Recipe) -> Path:
 def rehearse(recipe: Recipe, folder: Path) -> str:
     """Returns the report. The forecast of a kill needs the time of the rehearsal's own."""
     command = [str(RECIPE), *recipe.arguments]
-    if not recipe.layers:  # A rehearsal takes a path for that of a script.
-        command = ["trl", *trl_command(recipe, [folder])[1:]]
+    if not recipe.layers:
+        command = trl_command(recipe, [folder])
     options = ["--json", link_of(recipe)]
     options += [f"--method-options=fragments={recipe.fragments}"] * bool(recipe.fragments)
     is_killed = any(job.is_killed for job in JOBS if job.recipe == recipe)

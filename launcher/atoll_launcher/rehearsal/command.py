@@ -84,6 +84,8 @@ def rehearse(
     if script is not None:
         preflight.command_of(script, words[1:], is_module=module)
         module = module or is_tool(script)
+        if preflight.is_program(script) and preflight.is_installed(script):
+            script = Path(script).name  # A rehearsal would run a copy of a file.
     if script is not None and size is not None:
         raise click.UsageError(
             "--size is for the built-in pretraining script; a script's options follow its name"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal
 
@@ -110,16 +111,20 @@ def described(ledger: Ledger, own: Plan, cut: Cut, names: Mapping[bytes, str]) -
     if len(parts) > 1:
         named = [f"{name} {part:.4g}" for name, part in parts.items()][:_MOST_NAMED]
         text += f". The islands take: {', '.join(named)}{', ...' * (len(parts) > _MOST_NAMED)}"
-        text = ". ".join([text, *_differences(ledger, division, own, cut, len(parts))])
+        text = ". ".join([text, *_differences(ledger, division, own, cut, [*parts.values()])])
     return text
 
 
 def _differences(
-    ledger: Ledger, division: Division, own: Plan, cut: Cut, islands: int
+    ledger: Ledger, division: Division, own: Plan, cut: Cut, parts: Sequence[float]
 ) -> Iterator[str]:
-    """Yields what the islands' gradients have otherwise than that of the step alone."""
+    """Yields what the islands' gradients have otherwise than that of the step alone. `parts` are
+    their samples in a usual step."""
     verdict, alone = cut.verdict or Verdict(), own.size // own.parts
-    each = [-(-n // own.processes) for one in ledger.ahead or ledger.shares for n in one.sizes]
+    sizes = [n for one in ledger.ahead or ledger.shares for n in one.sizes]
+    if min(sizes) > math.ceil(min(parts)):  # These shares make up for a lost island's.
+        sizes = [math.ceil(min(parts))]
+    each = [-(-n // own.processes) for n in sizes]
     smallest = min((n // own.batches_in(n * own.processes) for n in each), default=alone)
     if not verdict.least and division.size == division.plan.batch_size:
         yield f"A process's batch stays whole, because {verdict.why}"
@@ -132,5 +137,5 @@ def _differences(
     if verdict.change:
         yield f"Parts of {verdict.least} change a batch's loss by {verdict.change:.2%}"
     last = (own.samples - division.dropped(own.samples)) % division.size if own.verdict else 0
-    if last % (alone * own.processes) or 0 < last < own.unit * islands:
+    if last % (alone * own.processes) or 0 < last < own.unit * len(parts):
         yield "An epoch's short last step weighs its samples evenly, and may borrow some"

@@ -10,6 +10,7 @@ from atoll.control.progress import state
 from atoll.control.progress.report import RoundReport, Timing
 from atoll.control.progress.settings import SLOW, Settings
 from atoll.control.progress.work import Work
+from atoll.methods.auto import recipe
 from atoll.methods.auto.policy import AutoPolicy
 
 
@@ -52,3 +53,12 @@ def rehearse(
         progress_state = state.planned(
             replace(progress_state, memory=memory), rounds, chosen, default_steps=1
         )
+
+
+def outer_gain(plan):
+    return plan["outer_lr"] / (1 - plan["outer_momentum"])
+
+
+def in_mid_run(cost, steps=2400, given=None, **facts):
+    now = {"islands": 4, "largest": 1 / 16, "exchange_steps": cost, **facts}
+    return recipe.choose(recipe.Situation(step=steps // 2, total_steps=steps, **now), given or {})

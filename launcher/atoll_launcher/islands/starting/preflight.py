@@ -75,13 +75,19 @@ def program_of(script: str, arguments: Sequence[str], is_module: bool) -> tuple[
 
 def is_program(name: str) -> bool:
     """Returns whether it is a program, and not a Python script that atoll's own Python runs."""
-    if name.endswith(".py") or (found := _found(name)) is None:
+    if name.endswith(".py") or _found(name) is None:
         return False
-    if not os.path.isfile(name) or _found(os.path.basename(name)) == os.path.abspath(found):
+    if not os.path.isfile(name) or is_installed(name):
         return "/" in name or not os.path.isfile(name)
     with open(name, "rb") as file:
         first = file.readline(256)
     return first.startswith((b"#!", b"\x7fELF")) and not re.match(rb"#!.*python", first)
+
+
+def is_installed(path: str) -> bool:
+    """Returns whether the file's name alone would start the same program."""
+    found = _found(path)
+    return found is not None and _found(os.path.basename(path)) == os.path.abspath(found)
 
 
 def _found(name: str) -> str | None:

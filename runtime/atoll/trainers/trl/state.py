@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import math
 import random
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from atoll.trainers.tools.swift_rl import divide_generations
 from atoll.trainers.trl.generations import Generations
 
 if TYPE_CHECKING:
+    import torch
     from transformers import Trainer
 
     from atoll.system.libraries.overrides import Overrides
@@ -40,8 +42,8 @@ class TrlState:
         self._reference: _Reference | None = None
         self.keep: dict[str, object] = {}
         for callback in trainer.callback_handler.callbacks:
-            if hasattr(callback, "sync_target_model") and callback.ref_model is not None:
-                self.keep["reference model"] = self._reference = _Reference(callback, trainer)
+            if (reference := _reference_of(callback, trainer)) is not None:
+                self.keep["reference model"] = self._reference = reference
                 overrides.set(callback, "on_step_end", lambda *_, **__: None)
         if getattr(trainer, "use_adaptive_entropy", False):
             self.keep["entropy bonus"] = _Attributes(trainer, _ENTROPY)
@@ -132,31 +134,43 @@ def _seeded_requests(
     }
 
 
+def _reference_of(callback: Any, trainer: Any) -> _Reference | None:
+    """Returns the reference model that this callback of TRL's or of ms-swift's updates."""
+
+    def mix(part: float) -> None:
+        model = trainer.accelerator.unwrap_model(trainer.model)
+        callback.sync_target_model(model, callback.ref_model, part)
+
+    if hasattr(callback, "sync_target_model") and callback.ref_model is not None:
+        return _Reference(callback.ref_model, mix, trainer.args)
+    swift = sys.modules.get("swift.rlhf_trainers.rollout_mixin")
+    is_swifts = isinstance(callback, getattr(swift, "SyncRefModelCallback", ()))
+    if is_swifts and trainer.ref_model is not None:
+        return _Reference(trainer.ref_model, trainer._sync_ref_model_weights, trainer.args)
+    return None
+
+
 class _Reference:
-    """Mixes the job's model into the reference model, where TRL would mix in the island's.
+    """Mixes the job's model into the reference model, where the trainer would mix in the island's.
 
     It goes by committed steps, so islands mix in the same weights, and none misses its turn.
     """
 
-    def __init__(self, callback: Any, trainer: Trainer) -> None:
-        self._callback, self._trainer, self._mixed = callback, trainer, 0
+    def __init__(self, model: torch.nn.Module, mix: Callable[[float], None], args: Any) -> None:
+        self._model, self._mix, self._args, self._mixed = model, mix, args, 0
 
     def follow(self, loop: JobLoop) -> None:
-        trainer, args = self._trainer, self._trainer.args
-        due = loop.now.committed // args.ref_model_sync_steps
+        due = loop.now.committed // self._args.ref_model_sync_steps
         if due > self._mixed:
-            part = 1 - (1 - args.ref_model_mixup_alpha) ** (due - self._mixed)
-            model = trainer.accelerator.unwrap_model(trainer.model)
             with loop.shared_weights():
-                self._callback.sync_target_model(model, self._callback.ref_model, part)
+                self._mix(1 - (1 - self._args.ref_model_mixup_alpha) ** (due - self._mixed))
         self._mixed = due
 
     def state_dict(self) -> dict[str, Any]:
-        reference = with_whole_state(self._callback.ref_model)
-        return {"model": reference.state_dict(), "mixed": self._mixed}
+        return {"model": with_whole_state(self._model).state_dict(), "mixed": self._mixed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        with_whole_state(self._callback.ref_model).load_state_dict(state["model"])
+        with_whole_state(self._model).load_state_dict(state["model"])
         self._mixed = int(state["mixed"])
 
 

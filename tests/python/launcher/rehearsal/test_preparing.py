@@ -1,11 +1,12 @@
 """What a rehearsal decides before it starts: GPUs, the flagship's size, the mirror, and secrets."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
-from atoll_launcher.rehearsal import flagship, mirror
+from atoll_launcher.rehearsal import flagship, mirror, rehearsing
 from atoll_launcher.rehearsal.redaction import Redaction, shown_arguments
 from atoll_launcher.rehearsal.request import Request, usual_processes
 
@@ -33,6 +34,15 @@ def test_islands_divide_the_gpus(gpus, script, layout):
 def test_the_flagship_suits_the_gpus_and_the_line(device_bytes, line_bytes, size):
     others = {"host_bytes": 1e12, "disk_bytes": 1e12, "line_bytes": line_bytes}
     assert flagship.size_for(flagship.Room(device_bytes=device_bytes, **others)) == size
+
+
+def test_an_installed_program_is_rehearsed_as_itself_and_not_as_a_copy(run_cli, monkeypatch):
+    asked = []
+    monkeypatch.setattr(rehearsing, "rehearse", lambda request, **_: asked.append(request) or 0)
+    run_cli("rehearse", shutil.which("env"), "python", "train.py")
+    assert [(request.script, request.arguments) for request in asked] == [
+        ("env", ("python", "train.py"))
+    ]
 
 
 def test_a_mirror_shows_every_file_and_keeps_writes(tmp_path, monkeypatch):

@@ -58,6 +58,9 @@ def update_of(callbacks, **arguments):
         before = policy.weights_of(trainer.model)
         train(trainer, *args, **kwargs)
         results.extend([policy.weights_of(trainer.model) - before, trainer.state.global_step])
+        if callbacks and arguments.get("sync_ref_model"):
+            moved = policy.weights_of(trainer.ref_model) - before
+            Path(f"{ISLAND}-reference").write_text(json.dumps(moved.tolist()))
 
     with (
         mock.patch.object(GRPOTrainer, "train", measured),

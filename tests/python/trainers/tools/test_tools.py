@@ -197,10 +197,14 @@ def test_islands_divide_a_generation_of_swifts_grpo_and_its_refills(tmp_path_fac
     """An island has one of a generation's two prompts."""
     plans = [{"scale_rewards": "batch", "loss_type": "dapo"}, {"scale_rewards": "gdpo"}]
     plans.append({"dynamic_sample": True, "max_steps": 8})
+    plans.append({"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 2})
     script = Path(__file__).with_name("swift_updates.py")
     tool = Tool("ms-swift", tmp_path_factory.mktemp("swift"))
     tool.run(tmp_path, "--no-callback", script, json.dumps(plans))
-    batch, gdpo, _ = lines_of(tmp_path / "updates.jsonl")
+    batch, gdpo, *_ = lines_of(tmp_path / "updates.jsonl")
+    (reference,), (other,) = map(lines_of, tmp_path.glob("island-?-reference"))
+    assert reference == other
+    assert any(reference)
     assert max(batch["distance"], gdpo["distance"]) < 0.15
     generations = [lines_of(tmp_path / f"island-{number}-dynamic") for number in (0, 1)]
     assert {len(prompts) for island in generations for _, prompts in island} == {1}
