@@ -64,7 +64,8 @@ class AfterImport:
     def _after(self, name: str, module: ModuleType) -> None:
         library = self._checked.get(name)
         try:
-            if library is not None and releases.release_of(library):  # Or it is a namesake.
+            # A module without an installed release only has the library's name.
+            if library is not None and releases.release_of(library):
                 releases.check_imported(library, module)
             if name in self._hooks:
                 self._hooks[name](module)

@@ -189,7 +189,7 @@ class AtollCallback(TrainerCallback):
 
     def _train(self, trainer: Any, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         folder = trainer.args.output_dir
-        self._trainable = [one for one in trainer.model.parameters() if one.requires_grad]
+        self._trainable = [weight for weight in trainer.model.parameters() if weight.requires_grad]
         if args:
             args = (complete_checkpoint(args[0], folder), *args[1:])
         elif given := kwargs.get("resume_from_checkpoint"):

@@ -50,14 +50,14 @@ def complete_checkpoint(given: Any, output_dir: str) -> Any:
     if not given:
         return given
     folders = (Path(output_dir) if given is True else Path(given).parent).glob("checkpoint-*")
-    steps = {int(s): one for one in folders if (s := one.name.rpartition("-")[2]).isdecimal()}
+    steps = {int(s): path for path in folders if (s := path.name.rpartition("-")[2]).isdecimal()}
     newest = [steps[step] for step in sorted(steps, reverse=True)]
     folder = next(iter(newest), None) if given is True else Path(given)
     if folder not in newest or state_in(folder):
         return given
     if not (folder / POSITION_FILE).exists() and any(folder.iterdir()):  # Somebody else's.
         return given
-    return next((str(one) for one in newest[newest.index(folder) :] if state_in(one)), None)
+    return next((str(path) for path in newest[newest.index(folder) :] if state_in(path)), None)
 
 
 def state_in(folder: Path) -> Values | None:

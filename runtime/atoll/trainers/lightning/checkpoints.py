@@ -97,7 +97,9 @@ class Saver:
             return str(callback.dirpath) + path.removeprefix(folder) if is_moved else path
 
         state |= {name: here(state[name]) for name in _PATHS}
-        state["best_k_models"] = {here(path): one for path, one in state["best_k_models"].items()}
+        state["best_k_models"] = {
+            here(path): score for path, score in state["best_k_models"].items()
+        }
         # A logger gives each start another folder, and Lightning would then forget the best.
         callback.load_state_dict(state | {"dirpath": callback.dirpath})
         for name in _PROGRESS:
@@ -149,7 +151,7 @@ class Saver:
             elif trainer.is_global_zero:
                 checkpoint = trainer._checkpoint_connector.dump_checkpoint(True)
             weights = checkpoint["state_dict"].items()
-            own = {name: one.cpu() for name, one in weights if torch.is_tensor(one)}
+            own = {name: value.cpu() for name, value in weights if torch.is_tensor(value)}
             if path and not lacks:
                 loss = float(callback.best_model_score) * (1 if callback.mode == "min" else -1)
             best, loss = final_model.best_of_islands(loop.session, own, loss)

@@ -67,7 +67,7 @@ class Logged:
                 own[key] = ["last", [samples * float(result._forward_cache), samples]]
         tallies = combined(gathered(own))
         if earlier is not None and share == self._loop.round.share:  # It has not been sent.
-            sums = {name: one for name, one in earlier.tallies.items() if one[0] == "sum"}
+            sums = {name: tally for name, tally in earlier.tallies.items() if tally[0] == "sum"}
             tallies = combined((sums, tallies))
         self._told = now
         self._report = self._loop.round.share, Counted(tallies=tallies, since=self._since)

@@ -44,20 +44,22 @@ class TrainerParts:
         kept.parts |= {
             "model": attributes.switches(module),
             "masks": attributes.masks(module),
-            "precision": Part(plugin.state_dict, lambda one: one and plugin.load_state_dict(one)),
+            "precision": Part(
+                plugin.state_dict, lambda state: state and plugin.load_state_dict(state)
+            ),
             "torchmetrics": Part(
                 self._read_states, self._load_states, NAME_IT, True, True, of_0_5=_without_samples
             ),
             "metrics": Part(self._read_logged, self._load_logged),
             type(module).__name__: attributes.undeclared(module, kept, known, NAME_IT),
         }
-        for callback in (one for one in trainer.callbacks if one is not own):
+        for callback in (other for other in trainer.callbacks if other is not own):
             kind, name = type(callback), kept.name_for(callback)
             saves = getattr(kind, "state_dict", None)
             if isinstance(callback, classes("callbacks:ModelCheckpoint")):
                 self.savers.append(saver := Saver(callback, trainer, loop, len(self.savers)))
                 kept.parts[name] = Part(saver.read, saver.load, _DECLARE, True, True)
-            elif saves not in (None, *(one.state_dict for one in classes("callbacks:Callback"))):
+            elif saves not in (None, *(base.state_dict for base in classes("callbacks:Callback"))):
                 load = partial(_load_running, trainer, callback)
                 kept.parts[name] = attributes.declared(callback.state_dict, load)
                 self.declared.add(name)
@@ -70,35 +72,41 @@ class TrainerParts:
 
     def _metrics(self) -> dict[str, Any]:
         modules = self._trainer.lightning_module.named_modules()
-        return {name: one for name, one in modules if isinstance(one, Metric)}
+        return {name: module for name, module in modules if isinstance(module, Metric)}
 
     def _read_states(self) -> Values:
         states = {
-            name: {key: getattr(one, key) for key in (*one._defaults, "_update_count")}
-            for name, one in self._metrics().items()
+            name: {key: getattr(metric, key) for key in (*metric._defaults, "_update_count")}
+            for name, metric in self._metrics().items()
         }
-        lists = [name for name, one in states.items() if any(map(_is_samples, one.values()))]
+        lists = [name for name, state in states.items() if any(map(_is_samples, state.values()))]
         lost = lists if self._kept.is_private else []  # They must not leave their site.
-        return {name: one for name, one in states.items() if name not in lost} | {LOST: lost}
+        return {name: state for name, state in states.items() if name not in lost} | {LOST: lost}
 
     def _load_states(self, values: Values) -> None:
-        for name, one in self._metrics().items():
-            for key in values.get(name, {}).keys() & {*one._defaults, "_update_count"}:
-                setattr(one, key, values[name][key])
-            one._computed = None
+        for name, metric in self._metrics().items():
+            for key in values.get(name, {}).keys() & {*metric._defaults, "_update_count"}:
+                setattr(metric, key, values[name][key])
+            metric._computed = None
 
     def _read_logged(self) -> Values:
         """Returns the last value of each metric, and the sums of the epoch so far."""
         sums = [
-            {name: getattr(one.meta, name) for name in _HOW_LOGGED}
-            | {"sync_dist": one.meta.sync.should, "rank_zero_only": one.meta.sync.rank_zero_only}
-            | {"reduce": (one.meta.reduce_fx.__module__, one.meta.reduce_fx.__name__)}
-            | {"sums": {name: getattr(one, name, None) for name in _SUMS if one.is_tensor}}
-            for one in self._trainer.fit_loop.epoch_loop._results.values()
-            if not one.has_reset and one.meta.sync.group is None
+            {name: getattr(result.meta, name) for name in _HOW_LOGGED}
+            | {
+                "sync_dist": result.meta.sync.should,
+                "rank_zero_only": result.meta.sync.rank_zero_only,
+            }
+            | {"reduce": (result.meta.reduce_fx.__module__, result.meta.reduce_fx.__name__)}
+            | {"sums": {name: getattr(result, name, None) for name in _SUMS if result.is_tensor}}
+            for result in self._trainer.fit_loop.epoch_loop._results.values()
+            if not result.has_reset and result.meta.sync.group is None
         ]
         last = self._trainer._logger_connector._callback_metrics.items()
-        return {"last": {name: one for name, one in last if torch.is_tensor(one)}, "sums": sums}
+        return {
+            "last": {name: value for name, value in last if torch.is_tensor(value)},
+            "sums": sums,
+        }
 
     def _load_logged(self, values: Values) -> None:
         trainer, metrics = self._trainer, self._metrics()
@@ -139,7 +147,9 @@ def _as_whole(module: torch.nn.Module) -> Part:
 
 def _without_samples(states: Values) -> Values:
     return {
-        n: one for n, one in states.items() if n == LOST or not any(map(_is_samples, one.values()))
+        name: state
+        for name, state in states.items()
+        if name == LOST or not any(map(_is_samples, state.values()))
     }
 
 

@@ -144,7 +144,9 @@ def make_method(
     options, kept, model = dict(choice.options), training.kept, training.model
     given = dict(options.get("keep") or {})
     own = {id(getattr(value, "scheduler", value)) for value in given.values()}
-    following = {f"schedule {at}": one for at, one in enumerate(plateaus) if id(one) not in own}
+    following = {
+        f"schedule {at}": plateau for at, plateau in enumerate(plateaus) if id(plateau) not in own
+    }
     more = {name: value for name, value in training.keep.items() if id(value) not in own}
     if more := following | more | kept.keep:
         options["keep"] = more | given

@@ -67,9 +67,9 @@ def correct_momentum(
     """Moves exp_avg by `weight` toward the gradient times `scale`."""
     alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
     with torch.no_grad():
-        for parameter in (one for one in group["params"] if one.grad is not None):
+        for parameter in (tensor for tensor in group["params"] if tensor.grad is not None):
             pair = optimizer.state[parameter]["exp_avg"], parameter.grad
-            if len({getattr(one, "placements", None) for one in pair}) == 1:
+            if len({getattr(tensor, "placements", None) for tensor in pair}) == 1:
                 pair = shard_of(pair[0]), shard_of(pair[1])
             if scale != 1:
                 pair[0].mul_(1 - weight).add_(pair[1], alpha=weight * scale)
