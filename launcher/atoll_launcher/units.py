@@ -168,7 +168,7 @@ def _parse_datetime(text: str, now: datetime) -> datetime:
 def format_hours(*hours: float) -> str:
     """Formats a duration, or a range of two, with two or three digits."""
     unit, each = ("s", 3600) if hours[-1] < 0.02 else ("min", 60) if hours[-1] < 1 else ("h", 1)
-    numbers = [f"{one * each:,.{0 if one * each >= 9.95 else 1}f}" for one in hours]
+    numbers = [f"{value * each:,.{0 if value * each >= 9.95 else 1}f}" for value in hours]
     days = f" ({_range(f'{hours[0] / 24:,.0f}', f'{hours[-1] / 24:,.0f}')} days)"
     return f"{_range(numbers[0], numbers[-1])} {unit}" + days * (hours[0] >= 240)
 

@@ -73,7 +73,7 @@ class Handover:
         begin = partial(self._hand_over, True)
 
         def trains(owner: str, name: str) -> Callable[[Any], None]:
-            return lambda one: around(getattr(one, owner, one), name, begin)
+            return lambda module: around(getattr(module, owner, module), name, begin)
 
         hooks: dict[str, Callable[[Any], None]] = {
             "torch.distributed.launcher.api": lambda one: around(one, "launch_agent", self._agent),

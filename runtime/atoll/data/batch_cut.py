@@ -121,7 +121,7 @@ def _differences(
     """Yields what the islands' gradients have otherwise than that of the step alone. `parts` are
     their samples in a usual step."""
     verdict, alone = cut.verdict or Verdict(), own.size // own.parts
-    sizes = [n for one in ledger.ahead or ledger.shares for n in one.sizes]
+    sizes = [n for share in ledger.ahead or ledger.shares for n in share.sizes]
     if min(sizes) > math.ceil(min(parts)):  # These shares make up for a lost island's.
         sizes = [math.ceil(min(parts))]
     each = [-(-n // own.processes) for n in sizes]

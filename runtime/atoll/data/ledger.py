@@ -240,7 +240,9 @@ def is_skipped(ledger: Ledger) -> bool:
 
 def is_assigned(ledger: Ledger, *, ahead: bool) -> bool:
     """Returns whether an open round has the last samples of a data set's pass."""
-    later = count(ledger.pool) + sum(count(one.spans) for one in (() if ahead else ledger.ahead))
+    later = count(ledger.pool) + sum(
+        count(share.spans) for share in (() if ahead else ledger.ahead)
+    )
     if (plan := ledger.plan) is None:
         return False
     division = ledger.division
@@ -249,7 +251,7 @@ def is_assigned(ledger: Ledger, *, ahead: bool) -> bool:
 
 def parts_of(ledger: Ledger, peer: bytes, *, ahead: bool) -> list[list[int]]:
     """Returns `RoundBegins.parts` for a member in an open round."""
-    sizes = {one.peer: one.sizes for one in (ledger.ahead if ahead else ledger.shares)}
+    sizes = {share.peer: share.sizes for share in (ledger.ahead if ahead else ledger.shares)}
     steps = [*zip_longest(*sizes.values(), fillvalue=0)][: len(sizes.get(peer, ()))]
     return [[sum(step[: [*sizes].index(peer)]), sum(step)] for step in steps]
 

@@ -182,7 +182,7 @@ class Loader:
 
     def _load_all(self, lists: Iterable[Sequence[int]]) -> Iterator[Any]:
         if not self._workers and not self._options:
-            return (self.load(one) for one in lists)
+            return (self.load(indices) for indices in lists)
         if self._data_loader is None:
             self._data_loader = self._make_data_loader()
         # The workers' iterator discards the rest of an interrupted round by itself.

@@ -114,7 +114,7 @@ class Fingerprints:
         """Returns a text that changes with each value. Unlike a fingerprint it holds parts of the
         value, so it must stay in the process."""
         self._apart = self._find_apart()
-        return _texts({path: [*self._leaves(one, _DEPTH + 1)] for path, one in values.items()})
+        return _texts({path: [*self._leaves(value, _DEPTH + 1)] for path, value in values.items()})
 
     def _is_apart(self, value: Any) -> bool:
         if id(value) in self._apart or type(value).__module__.startswith("atoll."):
@@ -189,12 +189,12 @@ def names_of(paths: Mapping[str, Any]) -> list[str]:
 def _texts(leaves: Mapping[str, list[Any]]) -> dict[str, str]:
     """Waits once for each accelerator."""
     by_device, read = defaultdict(list), dict[int, bytes]()
-    for tensor in (x for one in leaves.values() for x in one if type(x) is torch.Tensor):
+    for tensor in (x for parts in leaves.values() for x in parts if type(x) is torch.Tensor):
         by_device[tensor.device].append(tensor)
     for tensors in by_device.values():
-        flat = torch.split(torch.cat(tensors).cpu(), [len(one) for one in tensors])
-        read |= {id(one): x.numpy().tobytes() for one, x in zip(tensors, flat, strict=True)}
-    return {path: repr([read.get(id(x), x) for x in one]) for path, one in leaves.items()}
+        flat = torch.split(torch.cat(tensors).cpu(), [len(tensor) for tensor in tensors])
+        read |= {id(tensor): x.numpy().tobytes() for tensor, x in zip(tensors, flat, strict=True)}
+    return {path: repr([read.get(id(x), x) for x in parts]) for path, parts in leaves.items()}
 
 
 def _root_of(path: str) -> str:

@@ -256,25 +256,29 @@ class IslandLoader:
         """The accelerator also keeps those of the script's earlier trainings."""
         own = (self._optimizer, self._optimizer.optimizer, unwrapped(self._optimizer))
         every = self._accelerator._schedulers
-        return [one for one in every if getattr(one.scheduler, "optimizer", own[0]) in own]
+        return [
+            schedule
+            for schedule in every
+            if getattr(schedule.scheduler, "optimizer", own[0]) in own
+        ]
 
     def _registered(self) -> dict[str, object]:
         """Returns what `save_state` would save beside the model, its optimizer and schedules."""
         accelerator = self._accelerator
         objects = {
-            f"registered object {at}": one for at, one in enumerate(accelerator._custom_objects)
+            f"registered object {at}": kept for at, kept in enumerate(accelerator._custom_objects)
         }
         objects |= {} if accelerator.scaler is None else {"scaler": accelerator.scaler}
         known = [self._model, self._optimizer, self._loader, self, *self._schedules]
-        known += [one.scheduler for one in self._schedules]
+        known += [schedule.scheduler for schedule in self._schedules]
         kept = {}
-        for name, one in objects.items():
+        for name, kept in objects.items():
             try:
-                if all(one is not other for other in known):
-                    Packed(one.state_dict())
-                    kept[name] = one
+                if all(kept is not other for other in known):
+                    Packed(kept.state_dict())
+                    kept[name] = kept
             except Unsendable as error:
-                logger.warning("a restart will not restore the %s: %s", type(one).__name__, error)
+                logger.warning("a restart will not restore the %s: %s", type(kept).__name__, error)
         return kept
 
     def _begin(self) -> None:
@@ -307,8 +311,12 @@ class IslandLoader:
         )
         rounds.begin(training, can_try=False)
         script = rounds.session.script
-        held = (frames.parts_of(one) for one in frames.scopes_of(frames.script_frames()).values())
-        name = next((key for one in held for key, value in one.items() if value is self), "loader")
+        held = (
+            frames.parts_of(scope) for scope in frames.scopes_of(frames.script_frames()).values()
+        )
+        name = next(
+            (key for scope in held for key, value in scope.items() if value is self), "loader"
+        )
         script.words = {key: text.format(name) for key, text in _WORDS.items()}
         if variables := self._variables:
             self._variables = []
@@ -318,7 +326,7 @@ class IslandLoader:
                 logger.warning(
                     "the job goes on from load_state, which does not have %s; put them into an "
                     "object for accelerator.register_for_checkpointing, or leave load_state out",
-                    ", ".join(one.name for one in variables),
+                    ", ".join(variable.name for variable in variables),
                 )
         script.data += self, self._loader, accelerator
         if not rounds.supply:

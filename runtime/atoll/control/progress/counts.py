@@ -67,10 +67,10 @@ def with_round(counts: Counts, round_: int, reported: Sequence[Counted]) -> Coun
     bins = zip_longest(*(one.losses for one in reported), fillvalue=(0, 0))
     means = [sum(w * loss for w, loss in one) / (sum(w for w, _ in one) or 1) for one in bins]
     kept = {at: one for at, one in counts.losses.items() if round_ - _ROUNDS_KEPT < at < round_}
-    since = max(counts.since, *(one.since for one in reported))
+    since = max(counts.since, *(report.since for report in reported))
     known = counts.tallies if since == counts.since else {}
-    new = combined(one.tallies for one in reported if one.since == since)
-    known = {name: one for name, one in known.items() if one[0] != "last" or name not in new}
+    new = combined(report.tallies for report in reported if report.since == since)
+    known = {name: tally for name, tally in known.items() if tally[0] != "last" or name not in new}
     losses = kept | {round_: means}
     return Counts(sums=sums, losses=losses, tallies=combined((known, new)), since=since)
 

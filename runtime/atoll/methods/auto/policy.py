@@ -282,7 +282,7 @@ def _remembered(
         **({"copies": added(memory.get("copies", ()), copy)} if copy else {}),
         "steps": {one.island: added(steps.get(one.island, ()), one.step_s) for one in timings},
         "exchanges": added(memory.get("exchanges", ()), exchange_s and [exchange_s, bits]),
-        "own": added(memory.get("own", ()), max((one.own_s for one in timings), default=0)),
+        "own": added(memory.get("own", ()), max((timing.own_s for timing in timings), default=0)),
         "agreement": added(memory.get("agreement", ()), cosines and median_low(cosines)),
     }
 

@@ -135,7 +135,7 @@ class _Attributes:
             (*itertools.filterfalse(is_of_script, type(owner).__mro__),)
         )
         self._known = {id(one): one for one in known}
-        models = [one for one in known if isinstance(one, torch.nn.Module)]
+        models = [owner for owner in known if isinstance(owner, torch.nn.Module)]
         self._parameters = {id(one) for model in models for one in model.parameters()}
         optimizers = (owner for owner in known if isinstance(owner, torch.optim.Optimizer))
         self._parameters |= {id(tensor) for inner in optimizers for tensor in stepped_by(inner)}
@@ -149,11 +149,15 @@ class _Attributes:
 
     def read(self) -> Values:
         own = dict(self._attributes_of(self._owner))
-        resting = {path: _state_of(one) for path, one in own.items() if path not in self._changed}
+        resting = {
+            path: _state_of(value) for path, value in own.items() if path not in self._changed
+        }
         summaries = self._prints.summaries(resting)
         if self._first is None:
             self._first = summaries
-            self._plain = {path: copy.copy(one) for path, one in own.items() if _is_plain(one)}
+            self._plain = {
+                path: copy.copy(value) for path, value in own.items() if _is_plain(value)
+            }
             self._shapes = {path: _shapes_of(value) for path, value in own.items()}
         self._changed |= {path for path, now in summaries.items() if now != self._first.get(path)}
         changed = {path: value for path, value in own.items() if path in self._changed}

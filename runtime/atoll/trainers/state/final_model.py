@@ -27,13 +27,17 @@ def copy_of(model: torch.nn.Module, names: Collection[str]) -> Copy:
     """Copies the trained parameters, which have these names, and the buffers. torch's pruning adds
     a suffix to a name."""
     named = parameters_of(model).items()
-    trained = [one for name, one in named if name in names or name.removesuffix("_orig") in names]
+    trained = [
+        tensor for name, tensor in named if name in names or name.removesuffix("_orig") in names
+    ]
     return _copied([*trained, *buffers_of(model).values()])
 
 
 def sums_of(model: torch.nn.Module) -> list[float]:
     """Returns what tells whether a hook has changed the parameters."""
-    parts = (local_of(one).detach() for one in model.parameters() if one.is_floating_point())
+    parts = (
+        local_of(weight).detach() for weight in model.parameters() if weight.is_floating_point()
+    )
     return [float(part.sum(dtype=torch.float32).nan_to_num()) for part in parts if not part.is_meta]
 
 

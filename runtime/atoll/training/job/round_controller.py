@@ -235,7 +235,9 @@ class RoundController:
         before, last = shared.progress_state, shared.round + 1 + shared.ledger.lead
         after = obeyed(state.counted(before, received), before.pinned, received, last)
         after = replace(after, done=_held(after.done, before, shared.ledger))
-        counted = [c for one in received if (c := one.counted) and (one.work.steps or c.is_idle)]
+        counted = [
+            c for report in received if (c := report.counted) and (report.work.steps or c.is_idle)
+        ]
         after = replace(after, counts=counts.with_round(after.counts, shared.round, counted))
         chosen: Settings = {}  # the settings that replace the script's in that round
         if self._policy is not None:

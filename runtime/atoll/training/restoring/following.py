@@ -134,7 +134,7 @@ class FollowingSchedules:
 
     def _begin(self) -> None:
         self._missed = self._controller.position.steps - 1
-        known = [one.schedule for one in self._followed] + self.of_trainer
+        known = [followed.schedule for followed in self._followed] + self.of_trainer
         taken = {id(getattr(one, "optimizer", None)) for one in known}
         unknown = [
             optimizer

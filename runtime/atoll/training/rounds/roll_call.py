@@ -105,7 +105,7 @@ def take_answers(
     roster = rosters.given_up(roster, [at for one in answers for at in one.get("given_up", ())])
     if roster.last_round is None and any(one.get("stops") for one in answers):
         roster = replace(roster, last_round=shared.round + 1 + ledger.lead)
-    chosen = [roster.first_epoch, *(one.get("first_epoch") for one in answers)]
+    chosen = [roster.first_epoch, *(answer.get("first_epoch") for answer in answers)]
     if epochs := [epoch for epoch in chosen if epoch is not None]:
         if ledger.division and max(epochs) > ledger.epoch:
             ledger = replace(ledger, division=replace(ledger.division, has_departed=True))

@@ -80,7 +80,9 @@ class LedgerShares:
             trained={peer: note.trained for peer, note in notes.items()},
             late=late,
         )
-        is_idle = ledger.division and any(one.report and not one.report.work.steps for one in heard)
+        is_idle = ledger.division and any(
+            memo.report and not memo.report.work.steps for memo in heard
+        )
         is_short = used[0].spans != shared.ledger.shares[0].spans if used else is_idle
         if is_short and len(members) == 1 and ledgers.keeps_order(shared.ledger):
             ledger = ledgers.with_lead(ledger, ledger.lead)
