@@ -272,11 +272,11 @@ class IslandLoader:
         known = [self._model, self._optimizer, self._loader, self, *self._schedules]
         known += [schedule.scheduler for schedule in self._schedules]
         kept = {}
-        for name, kept in objects.items():
+        for name, holder in objects.items():
             try:
-                if all(kept is not other for other in known):
-                    Packed(kept.state_dict())
-                    kept[name] = kept
+                if all(holder is not other for other in known):
+                    Packed(holder.state_dict())
+                    kept[name] = holder
             except Unsendable as error:
                 logger.warning("a restart will not restore the %s: %s", type(kept).__name__, error)
         return kept
