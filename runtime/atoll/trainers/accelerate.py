@@ -278,7 +278,9 @@ class IslandLoader:
                     Packed(holder.state_dict())
                     kept[name] = holder
             except Unsendable as error:
-                logger.warning("a restart will not restore the %s: %s", type(kept).__name__, error)
+                logger.warning(
+                    "a restart will not restore the %s: %s", type(holder).__name__, error
+                )
         return kept
 
     def _begin(self) -> None:
