@@ -3,7 +3,7 @@
     dpo_command.py                      # about ten minutes of one core
 
 SmolLM2-135M-Instruct trains all its weights. It learns to prefer a Debian package's description to
-its shuffled words. recipe_judge.py defines the gain and the distance that this prints.
+its shuffled words. recipe_judge.py defines the improvement and the distance that this prints.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def main() -> None:
     )
     far, unit = (judge.divergence(saved[name], saved["alone"]) for name in ("job", "reordered"))
     print(f"the held-out loss: {before:.4f} before, {alone:.4f} alone, {job:.4f} in the job")
-    print(f"gain {(before - job) / (before - alone):.3f}, distance {far / unit:.2f}")
+    print(f"improvement {(before - job) / (before - alone):.3f}, distance {far / unit:.2f}")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@
     recipe_gain.py --recipes sft-lora --steps 100 --seeds 0 --jobs 4:0.4 3:10:kill
 
 A job is ISLANDS:LINK, where an exchange takes LINK of the job's steps, and `:kill` sends one island
-SIGKILL after a third of the run. recipe_judge.py defines its *gain* and its *distance*, and
+SIGKILL after a third of the run. recipe_judge.py defines its *improvement* and its *distance*, and
 recipe_task.py the model and the rows. The learning rates are those of TRL's examples. Finished runs
 are kept in --out, and are not repeated.
 """
@@ -71,7 +71,7 @@ def key_of(run: dict[str, Any]) -> tuple[Any, ...]:
     return run["recipe"], run["steps"], run["job"], run["seed"]
 
 
-def gain_of(runs: dict[tuple[Any, ...], dict[str, Any]], key: tuple[Any, ...]) -> float:
+def improvement_of(runs: dict[tuple[Any, ...], dict[str, Any]], key: tuple[Any, ...]) -> float:
     run, alone = runs[key], runs[(*key[:2], "alone", key[3])]
     return float((run["before"] - run["loss"]) / (run["before"] - alone["loss"]))
 
@@ -129,22 +129,26 @@ def main() -> None:
             with args.out.open("a") as file:
                 print(json.dumps(run), file=file)
             far = "" if job == "alone" else f"distance {distance_of(runs, key):.2f}, "
-            print(*key, f"gain {gain_of(runs, key):.3f}, {far}{run['seconds']} s", flush=True)
+            print(
+                *key,
+                f"improvement {improvement_of(runs, key):.3f}, {far}{run['seconds']} s",
+                flush=True,
+            )
     if args.picture:
         lines = ["alone", *args.jobs]
         drawn = itertools.product(args.recipes[:1], args.steps[:1], lines, args.seeds)
         draw([runs[key] for key in drawn], args.picture)
-    print("| recipe | steps | job | loss before, alone, in the job | gains | distances |")
+    print("| recipe | steps | job | loss before, alone, in the job | improvements | distances |")
     print("|---|---|---|---|---|---|")
     for cell in itertools.product(args.recipes, args.steps, args.jobs):
-        gains = ", ".join(f"{gain_of(runs, (*cell, seed)):.3f}" for seed in args.seeds)
+        ratios = ", ".join(f"{improvement_of(runs, (*cell, seed)):.3f}" for seed in args.seeds)
         distances = ", ".join(f"{distance_of(runs, (*cell, seed)):.2f}" for seed in args.seeds)
         of_job, alone = (
             statistics.fmean(runs[(*cell[:2], job, seed)]["loss"] for seed in args.seeds)
             for job in (cell[2], "alone")
         )
         losses = f"{runs[(*cell, args.seeds[0])]['before']:.4f}, {alone:.4f}, {of_job:.4f}"
-        print("", *cell, losses, gains, distances, "", sep=" | ")
+        print("", *cell, losses, ratios, distances, "", sep=" | ")
 
 
 if __name__ == "__main__":

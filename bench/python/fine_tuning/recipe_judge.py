@@ -1,8 +1,8 @@
 """Compares a job's saved model with that of its recipe alone, on held-out rows and without atoll.
 
-The *gain* is the fall of the loss in the job, over that of the recipe alone. The *distance* is the
-KL divergence of the job's predictions from those of the recipe alone. Its unit is that of a second
-run alone, with the rows in another order.
+The *improvement* is the fall of the loss in the job, over that of the recipe alone. The *distance*
+is the KL divergence of the job's predictions from those of the recipe alone. Its unit is that of a
+second run alone, with the rows in another order.
 """
 
 from __future__ import annotations

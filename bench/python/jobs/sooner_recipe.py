@@ -33,9 +33,12 @@ class SleepingModel(torch.nn.Module):
     def __init__(self, layers: int, row_s: float) -> None:
         super().__init__()
         self.layers = torch.nn.ModuleList(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers))
-        self._row_s = row_s
+        self._row_s, self._has_begun = row_s, False
 
     def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+        if not self._has_begun:  # atoll's check of the loss counts as a part of the first step.
+            self._has_begun = True
+            Times.note("begins", 1)
         batch_s = len(x) * self._row_s
         time.sleep(FORWARD * batch_s)
         for layer in self.layers:
@@ -47,9 +50,6 @@ class SleepingModel(torch.nn.Module):
 
 class Times(TrainerCallback):
     """Appends the times of the steps to a file."""
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.note("begins", state.global_step + 1)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.note("ends", state.global_step)
