@@ -18,6 +18,13 @@ from atoll.methods.planning.shape import Shape
 from atoll.methods.planning.traffic import Wires
 from atoll_launcher.planning.timed_recipe import TimedRecipe
 
+_BURST_TRIPS = 2
+"""A fragment's exchange begins on an idle link, and takes this many round trips more than one of a
+steady series. This is fitted on the case weights-4 of bench/python/jobs/sooner.py."""
+_PROBE_TRIPS, _MOST_PROBES = 30, 8
+"""A job's first exchanges share the link with a probe of each other island, and wait this many
+round trips for each. This is fitted on the case lora-4. Later probes are left out."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AutoPrediction:
@@ -49,7 +56,7 @@ def predict_auto(
     `recipe`'s time for a round. The islands divide that recipe's batch, so all take every step, and
     slow ones get smaller shares.
     """
-    network = wires.network
+    network, rtt_s = wires.network, 2 * wires.network.latency_s
     step_s = equal_s = float(network.step_s.min())
     steps = job.steps / float((step_s / network.step_s).mean())
     if recipe is not None:
@@ -63,7 +70,8 @@ def predict_auto(
     for codec in (rules.FINE, rules.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
-        cost = float(traffic.busy_s + fragments * traffic.latency_s + bus_s) / step_s
+        latency_s = traffic.latency_s + _BURST_TRIPS * rtt_s
+        cost = float(traffic.busy_s + fragments * latency_s + bus_s) / step_s
         run = rules.Situation(
             islands=network.islands,
             step=0,
@@ -84,6 +92,7 @@ def predict_auto(
         is_clear = policy.is_clearly_slow(equal_s, equal_s * speeds.min() / speeds.max())
         spent_s["steps"] += _unbalanced_steps(stretches, steps, is_clear) * (equal_s - step_s)
         spent_s["exchanges"] += recipe.stops(job.steps) * cost * step_s
+        spent_s["exchanges"] += min(network.islands - 1, _MOST_PROBES) * _PROBE_TRIPS * rtt_s
         spent_s["evaluations and saves"] = recipe.paused_s(job.steps, speeds, network.latency_s)
         spent_s["start and exit"] = recipe.start_s + recipe.end_s
     if faults is not None:
