@@ -20,7 +20,8 @@ from atoll_launcher.planning.timed_recipe import TimedRecipe
 
 _BURST_TRIPS = 2
 """A fragment's exchange begins on an idle link, and takes this many round trips more than one of a
-steady series. This is fitted on the case weights-4 of bench/python/jobs/sooner.py."""
+steady series. That counts in a recipe's short rounds. It is fitted on the case weights-4 of
+bench/python/jobs/sooner.py."""
 _PROBE_TRIPS, _MOST_PROBES = 30, 8
 """A job's first exchanges share the link with a probe of each other island, and wait this many
 round trips for each. This is fitted on the case lora-4. Later probes are left out."""
@@ -70,7 +71,7 @@ def predict_auto(
     for codec in (rules.FINE, rules.COARSE):
         choice = MethodChoice(method="diloco", every=1, codec=codec, plan="direct")
         traffic = wires.traffic(choice, job.params)
-        latency_s = traffic.latency_s + _BURST_TRIPS * rtt_s
+        latency_s = traffic.latency_s + _BURST_TRIPS * rtt_s * (recipe is not None)
         cost = float(traffic.busy_s + fragments * latency_s + bus_s) / step_s
         run = rules.Situation(
             islands=network.islands,

@@ -181,7 +181,7 @@ def test_each_evaluation_and_each_epoch_waits_for_an_exchange(ask):
 def test_a_slow_site_gets_a_smaller_share_after_the_first_rounds(ask):
     found = ask(rehearsed(), "--sites 4 --link 100gbit,1ms --speeds 1,1,1,0.25")
     assert found["step_s"] == pytest.approx(4 / 3.25)
-    assert found["spent_s"]["steps"] == pytest.approx(991 * 4 / 3.25 + 9 * 4)
+    assert found["spent_s"]["steps"] == pytest.approx(995 * 4 / 3.25 + 5 * 4)
     assert ask(rehearsed(), "--sites 4 --link 1gbit --speeds 1,1,1,0.8")["step_s"] == 1.25
 
 
