@@ -58,9 +58,10 @@ the real size do, and all else has atoll's defaults. An evaluation has 5 % of th
 has a third of the speed. A kill ends one site's process after a third of the steps, and its
 launcher starts it again.
 
-Times run from the first step to the last process's exit. The *floor* is the time alone, divided by
-the sum of the sites' speeds. The *forecast* is that of `atoll plan`, from a rehearsal of the script
-and the link's figures; `sooner_forecast.py` has the commands.
+Times run from the first forward pass, that of atoll's check of the loss, to the last process's
+exit. The *floor* is the time alone, divided by the sum of the sites' speeds. The *forecast* is that
+of `atoll plan`, from a rehearsal of the script and the link's figures; `sooner_forecast.py` has the
+commands. Two of its constants are fitted on the plain runs of four sites, which so do not test it.
 
 {{sleeping}}
 *DDP* is the same script with torch's `DistributedDataParallel` over gloo, on the same links, in the
@@ -70,8 +71,14 @@ the recipe's steps, so its start and its end are free.
 
 ### Where the time goes
 
-The last three columns follow one another. All sites share the machine's cores, also while Python
-exits.
+The last three columns follow one another.
+
+- The first exchanges share the link with its probes, for up to 20 s.
+- All sites share two cores for their optimizers, their codecs and Python's exit. Eight sites keep
+  both busy, which no forecast sees.
+- A round has at most a twentieth of the steps, and fragments travel one at a time. With all
+  weights, four sites therefore wait in every round.
+- Packets do not shrink with the bandwidth. With all weights, eight sites lose many and repeat them.
 
 {{parts}}
 ## A model that computes
@@ -79,7 +86,9 @@ exits.
 `trl sft` fine-tunes SmolLM2-135M-Instruct with LoRA, as in
 [a recipe at two sites](../../docs/start/recipe.md). Each site has one core, and the link has
 {SMOLLM2.mbit:g} Mbit/s. Times run from the first command to the last exit, so they include the
-imports and the loading of the model, which no site can do for another.
+imports and the loading of the model, which no site can do for another. The second site starts once
+the first listens, and each imports TRL twice. Rows of 21 tokens are too short for this job to pay:
+a step on half of the batch takes two thirds of the time.
 
 {{computing}}
 ## Conditions
@@ -165,9 +174,15 @@ def _conditions(results: dict[Case, Result]) -> str:
     jobs = [result for case, result in results.items() if case in JOBS]
     if not jobs:
         return "No job has been run."
-    commits, loads = sorted({job.commit for job in jobs}), [job.load for job in jobs]
+    others = [result for case, result in results.items() if case not in JOBS]
+    commits = ", ".join(sorted({job.commit for job in jobs}))
     return (
-        "Each figure is a single run. One machine ran all sites and the emulator. Its load average "
-        f"was {min(loads):g} to {max(loads):g} as a job\nended, the job included. The jobs ran at "
-        f"commit {', '.join(commits)}."
+        "Each figure is a single run. One machine ran all sites and the emulator.\n"
+        f"Its load average, the run included, was {_loads(jobs)} as a job ended, and "
+        f"{_loads(others)} after the other runs.\nThe jobs ran at commit {commits}."
     )
+
+
+def _loads(results: list[Result]) -> str:
+    loads = [result.load for result in results]
+    return f"{min(loads):g} to {max(loads):g}"
