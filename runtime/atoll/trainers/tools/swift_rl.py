@@ -40,6 +40,13 @@ def divide_generations(
             overrides.wrap(module, name, functools.partial(_advantages, generations))
 
 
+def mix_of_reference(callback: object, trainer: Any) -> Callable[[float], None] | None:
+    """Returns the function by which this callback mixes the model into the reference, if any."""
+    module = sys.modules.get("swift.rlhf_trainers.rollout_mixin")
+    is_mixing = isinstance(callback, getattr(module, "SyncRefModelCallback", ()))
+    return trainer._sync_ref_model_weights if is_mixing and trainer.ref_model is not None else None
+
+
 def _own_prompts(blocks: Iterator[list[Any]], trainer: Any, loop: JobLoop) -> Iterator[list[Any]]:
     """Yields the process's rows of the island's part of each block, as many as it trains on."""
     group, args = trainer.num_generations, trainer.args

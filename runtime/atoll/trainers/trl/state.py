@@ -12,13 +12,12 @@ from __future__ import annotations
 import functools
 import math
 import random
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from atoll.model.weights.finding import with_whole_state
-from atoll.trainers.tools.swift_rl import divide_generations
+from atoll.trainers.tools.swift_rl import divide_generations, mix_of_reference
 from atoll.trainers.trl.generations import Generations
 
 if TYPE_CHECKING:
@@ -143,11 +142,8 @@ def _reference_of(callback: Any, trainer: Any) -> _Reference | None:
 
     if hasattr(callback, "sync_target_model") and callback.ref_model is not None:
         return _Reference(callback.ref_model, mix, trainer.args)
-    swift = sys.modules.get("swift.rlhf_trainers.rollout_mixin")
-    is_swifts = isinstance(callback, getattr(swift, "SyncRefModelCallback", ()))
-    if is_swifts and trainer.ref_model is not None:
-        return _Reference(trainer.ref_model, trainer._sync_ref_model_weights, trainer.args)
-    return None
+    swifts_mix = mix_of_reference(callback, trainer)
+    return None if swifts_mix is None else _Reference(trainer.ref_model, swifts_mix, trainer.args)
 
 
 class _Reference:
