@@ -340,12 +340,13 @@ $(foreach one,$(YAML_TOOLS),$(eval .venv-yaml/$(call tool_of,$(one)): .venv-yaml
 yaml_env = .venv-yaml/$(firstword $(subst @, ,$*))
 
 # The binaries of PyPI's torchvision and torchaudio do not load beside a CPU build of torch.
+# ms-swift's GRPO imports msgspec, which it does not require.
 $(addprefix .venv-yaml/.,$(subst ==,@,$(YAML_TOOLS))): .venv-yaml/.%: | $(BIN)/python
 	@echo "==> installing $* into $(yaml_env)"
 	@$(BIN)/python -m venv --clear $(yaml_env)
 	@$(BIN)/python -c "$$LIST_DEPENDENCIES" | tail -n +2 > $(yaml_env)/requirements.txt
 	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq install --no-compile \
-	    '$(TORCH)' $(subst @,==,$*) -r $(yaml_env)/requirements.txt
+	    '$(TORCH)' $(subst @,==,$*) -r $(yaml_env)/requirements.txt $(if $(findstring swift,$*),msgspec)
 	@$(yaml_env)/bin/python -m pip --disable-pip-version-check -qq uninstall -y torchvision
 	@rm -f $(yaml_env)/lib/*/site-packages/torchaudio/lib/*.so && touch $@
 

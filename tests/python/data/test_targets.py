@@ -49,7 +49,8 @@ def test_the_model_is_the_one_of_a_single_machine(is_stream, by_token, part):
             outer.step()
         return outer.outer_parameters().item()
 
-    assert run_islands(script)[0] == pytest.approx({"a": part, "b": part})
+    ended, events = run_islands(script)
+    assert ended == pytest.approx({"a": part, "b": part}), events
 
 
 @pytest.mark.full
