@@ -33,10 +33,12 @@ PLAN = {
     "quirky": "",  # the island that has the quirk; by default all
     "slow": "",
     "dies": "",  # the island that gets SIGKILL, in the second evaluation
+    "is_awaited": False,  # whether the others let it come back before they end
     "step_s": 0.0,  # for each sample
     "batch_s": 0.0,  # for each held-out batch
 }
 OUTPUTS = []
+JOINING_S = 6
 
 
 class Run:
@@ -47,6 +49,8 @@ class Run:
         self.plan = SimpleNamespace(**PLAN | plan)
         self.quirk = self.plan.quirk if self.plan.quirky in ("", island) else ""
         self.rank, self.step = int(os.getenv("RANK", "0")), int
+        if self.plan.is_awaited and os.getenv("ATOLL_RESTART", "0") != "0":
+            (self.folder / "back").touch()
 
     def write(self, name, **values):
         with (self.folder / f"{name}.jsonl").open("a") as file:
@@ -55,6 +59,7 @@ class Run:
 
     def forward(self, module, rows):
         if module.training:
+            self.await_return()
             time.sleep(self.plan.step_s * rows * (4 if self.island == self.plan.slow else 1))
             return
         is_first_life = os.getenv("ATOLL_RESTART", "0") == "0"
@@ -68,6 +73,19 @@ class Run:
         self.write("computed")
         self.pause()
         time.sleep(self.plan.batch_s)
+
+    def await_return(self):
+        """A joiner needs the others to take steps, so they take long ones until it trains."""
+        if not self.plan.is_awaited or self.step() < 2 * EVERY:
+            return
+        if self.island == self.plan.dies:
+            (self.folder / "trains").touch()
+            return
+        while not (self.folder / "back").exists():
+            time.sleep(0.1)
+        deadline_s = time.monotonic() + JOINING_S
+        while not (self.folder / "trains").exists() and time.monotonic() < deadline_s:
+            time.sleep(0.1)
 
     def measured(self, model, metrics):
         untimed = ("runtime", "second", "time", "epoch", "num_tokens")

@@ -241,7 +241,7 @@ _FSDP = {"fsdp": True, "fsdp_config": {"version": 2}}
     ],
 )
 def test_an_island_gets_sigkill_in_an_evaluation(islands, processes, plan, tmp_path):
-    plan = plan | {"dies": "island-1"}
+    plan = plan | {"dies": "island-1", "is_awaited": islands == 2}
     size = {"islands": islands, "at_least": islands, "processes": processes}
     said = run_islands(tmp_path, SCRIPT, tmp_path, json.dumps(plan), **size, imported=IMPORTED)
     assert "SIGKILL" in said
