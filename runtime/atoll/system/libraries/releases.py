@@ -172,10 +172,8 @@ SWIFT = Library(
     package="swift",
     home="trainers/tools",
     releases=("4.6",),
-    needs={
-        "cli.main": "parse_yaml_args|prepare_config_args",
-        "rlhf_trainers.rollout_mixin:RolloutTrainerMixin": "_sync_ref_model_weights",
-    },
+    needs={"cli.main": "parse_yaml_args|prepare_config_args"},
+    uses="_sync_ref_model_weights",
 )
 AXOLOTL = Library(
     name="axolotl",

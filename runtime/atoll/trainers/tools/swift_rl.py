@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from atoll.system.libraries.releases import member_of
 from atoll.trainers.loaders import gathered
 from atoll.trainers.trl.generations import Generations, normalized
 
@@ -40,11 +41,13 @@ def divide_generations(
             overrides.wrap(module, name, functools.partial(_advantages, generations))
 
 
-def mix_of_reference(callback: object, trainer: Any) -> Callable[[float], None] | None:
+def mix_of_reference(callback: object, trainer: Any) -> Callable[[float], object] | None:
     """Returns the function by which this callback mixes the model into the reference, if any."""
     module = sys.modules.get("swift.rlhf_trainers.rollout_mixin")
     is_mixing = isinstance(callback, getattr(module, "SyncRefModelCallback", ()))
-    return trainer._sync_ref_model_weights if is_mixing and trainer.ref_model is not None else None
+    if not is_mixing or trainer.ref_model is None:
+        return None
+    return member_of(trainer, "_sync_ref_model_weights")
 
 
 def _own_prompts(blocks: Iterator[list[Any]], trainer: Any, loop: JobLoop) -> Iterator[list[Any]]:

@@ -152,7 +152,7 @@ class _Reference:
     It goes by committed steps, so islands mix in the same weights, and none misses its turn.
     """
 
-    def __init__(self, model: torch.nn.Module, mix: Callable[[float], None], args: Any) -> None:
+    def __init__(self, model: torch.nn.Module, mix: Callable[[float], object], args: Any) -> None:
         self._model, self._mix, self._args, self._mixed = model, mix, args, 0
 
     def follow(self, loop: JobLoop) -> None:
