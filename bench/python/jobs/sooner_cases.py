@@ -12,7 +12,8 @@ ROUND_TRIP_MS = 80
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
     """What is trained, and on which links. `layers` are those of sooner_recipe.py, and 0 stands
-    for `trl sft`, which really computes. `fragments` replaces what `Auto` chooses by the size."""
+    for `trl sft`, which really computes. `fragments` replaces what `Auto` chooses by the size.
+    A row of `trl sft` has so many `answers`."""
 
     name: str
     steps: int
@@ -22,6 +23,7 @@ class Recipe:
     fragments: int = 0
     evaluations: int = 0
     saves: int = 0
+    answers: int = 1
 
     @property
     def arguments(self) -> list[str]:
@@ -39,6 +41,7 @@ WEIGHTS = Recipe(name="weights", steps=120, mbit=4.2, layers=16, step_s=3.0, fra
 """1 B parameters at 1 Gbit/s, both divided by 238, with the fragments of the real size."""
 SMOLLM2 = Recipe(name="smollm2", steps=32, mbit=100)
 """That of docs/start/recipe.md."""
+LONG_ROWS = replace(SMOLLM2, name="smollm2-long", answers=6)
 
 DDP_STEPS = 8
 """DDP's steps are all alike, and 120 of them would take up to half an hour."""
@@ -72,10 +75,10 @@ JOBS = [
     Case(recipe=LORA, sites=4, is_killed=True),
     Case(recipe=EVALUATED, sites=4),
     *(Case(recipe=WEIGHTS, sites=sites) for sites in (2, 4, 8)),
-    Case(recipe=SMOLLM2, sites=2),
+    *(Case(recipe=recipe, sites=2) for recipe in (SMOLLM2, LONG_ROWS)),
 ]
 CASES = [
-    *(Case(recipe=recipe) for recipe in (LORA, EVALUATED, WEIGHTS, SMOLLM2)),
+    *(Case(recipe=recipe) for recipe in (LORA, EVALUATED, WEIGHTS, SMOLLM2, LONG_ROWS)),
     *JOBS,
     *(
         replace(job, is_ddp=True)

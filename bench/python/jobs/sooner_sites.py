@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -72,7 +71,7 @@ class Sites:
             self._start(site, [], group | {"RANK": str(site)})
 
     def _start_job(self) -> None:
-        """Follows docs/start/recipe.md."""
+        """Follows docs/start/recipe.md. A site waits for the coordinator by itself."""
         lab, case, host = self._lab, self._case, f"{self._lab.address(0)}:7000"
         run = [*ATOLL, "run", "--plain", "--job", "sooner", "--events", "events"]
         if case.recipe.fragments:
@@ -81,7 +80,6 @@ class Sites:
         hosting = ["--standalone", "--min-islands", str(case.sites), "--authority", "certs"]
         hosting += ["--listen", "0.0.0.0:7000", "--advertise", lab.address(0)]
         self._start(0, [*run, *hosting], {})
-        self._until(lambda: self.events("listening"))
         for site in range(1, case.sites):
             token = self._ask_host("token", "--enroll", host, "--island", f"site{site}").split()[0]
             joining = ["--join", host, "--advertise", lab.address(site)]
@@ -134,13 +132,25 @@ def trl_command(recipe: Recipe, folders: list[Path]) -> list[str]:
     snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
     for site in folders:
         (site / "rows").mkdir()
-        shutil.copy(ROOT / "examples" / "harbor.jsonl", site / "rows" / "train.jsonl")
+        (site / "rows" / "train.jsonl").write_text(_rows(recipe.answers))
     settings = (
         f"--model_name_or_path {MODEL} --dataset_name rows --output_dir out --use_peft true "
         f"--learning_rate 1e-3 --per_device_train_batch_size 8 --report_to none --use_cpu true "
         f"--bf16 false --max_steps {recipe.steps}"
     )
     return [str(Path(sys.executable).with_name("trl")), "sft", *settings.split()]
+
+
+def _rows(answers: int) -> str:
+    """Returns the rows of the example. Each goes on with further questions and their answers."""
+    lines = (ROOT / "examples" / "harbor.jsonl").read_text().splitlines()
+    rows = [json.loads(line) for line in lines]
+    texts = [f" {row['prompt']} {row['completion']}" for row in rows]
+    for at, row in enumerate(rows):
+        row["completion"] += "".join(
+            texts[(at + 9 * more) % len(rows)] for more in range(1, answers)
+        )
+    return "".join(json.dumps(row) + "\n" for row in rows)
 
 
 def measure(case: Case, folder: Path) -> Result:
