@@ -42,7 +42,6 @@ nav:
       - docs/train/trainers.md
       - docs/train/fine-tuning.md
       - docs/train/export.md
-      - docs/train/scripts.md
   - Size a job: docs/size/planning.md
   - Operate:
       - docs/operate/deploying.md

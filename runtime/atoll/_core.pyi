@@ -741,7 +741,7 @@ def encode(
 ) -> tuple[int, int]:
     """Encodes `count` fp32 values into `encoded_bytes` bytes. The buffers must not overlap.
 
-    With `ternary`, two_bit uses ternary blocks where they are needed (docs/internals/wire.md).
+    With `ternary`, two_bit uses ternary blocks where needed (csrc/atoll/codec/README.md).
     Returns the numbers of non-finite values and of saturated values (bf16, fp16).
     """
 

@@ -1,4 +1,4 @@
-"""Writes tests/native/codec_golden.h: vectors and their encodings, by docs/internals/wire.md.
+"""Writes tests/native/codec_golden.h: vectors and their encodings, by csrc/atoll/codec/README.md.
 
     python tests/golden/codec_golden.py > tests/native/codec_golden.h
 

@@ -19,7 +19,7 @@ DOCS = ROOT / "docs"
 CODE = re.compile(r"^ *```.*?^ *```", re.DOTALL | re.MULTILINE)
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
 GENERATED = re.compile(r"^<!-- .*?^<!-- end -->", re.DOTALL | re.MULTILINE)
-MAX_WORDS = 40_000
+MAX_WORDS = 38_000
 
 
 def prose(page: Path) -> str:
@@ -154,26 +154,11 @@ def test_prose_fits_120_columns():
     assert wide == []
 
 
-def words_of(page: Path) -> int:
-    """Counts neither the targets of links nor the rules of tables."""
-    text = re.sub(r"\]\([^)\s]+\)", "", written(page))
-    return sum(bool(re.search(r"\w", word)) for word in text.split())
-
-
-def test_only_written_words_count(tmp_path):
-    (page := tmp_path / "page.md").write_text(
-        "# One\n[two three](a.md#b)\n| four | 5 |\n|---|---|\n```\ncode\n```\n"
-        "<!-- table -->\n| generated |\n<!-- end -->\nsix\n"
-    )
-    assert words_of(page) == 6
-
-
 def test_the_manual_keeps_its_length():
     """CONTRIBUTING.md says where a detail goes instead."""
-    pages = [ROOT / "README.md", *DOCS.rglob("*.md")]
-    counts = {str(page.relative_to(ROOT)): words_of(page) for page in pages}
-    listed = ", ".join(f"{name} {count}" for name, count in sorted(counts.items()) if count)
-    assert sum(counts.values()) <= MAX_WORDS, listed
+    pages = [ROOT / "README.md", *(page for page in DOCS.rglob("*.md") if written(page))]
+    counts = {str(page.relative_to(ROOT)): len(page.read_text().split()) for page in pages}
+    assert sum(counts.values()) <= MAX_WORDS, counts
 
 
 def test_the_list_of_pages_and_the_sites_menu_have_every_page():

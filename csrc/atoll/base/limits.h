@@ -1,5 +1,5 @@
-// The limits that the parts of the data plane share. docs/internals/wire.md lists those that affect
-// users.
+// The limits that the parts of the data plane share. docs/internals/wire.md adds those that bound
+// memory.
 #pragma once
 
 #include <cstddef>

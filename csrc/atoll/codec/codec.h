@@ -1,4 +1,4 @@
-// Codecs encode fp32 vectors for the wire. docs/internals/wire.md specifies every byte and
+// Codecs encode fp32 vectors for the wire. README.md beside this file specifies every byte and
 // rounding. The scalar*.h files are the reference, and the blocks*.h files are SIMD versions with
 // identical bits.
 //

@@ -1,5 +1,5 @@
 // Definitions that all kernels share: constants, sizes, and the scalar arithmetic of block headers
-// and noise. docs/internals/wire.md explains them.
+// and noise. README.md explains them.
 //
 // Everything here has internal linkage on purpose. The SIMD kernels are compiled for instruction
 // sets that the machine may lack. If they shared an inline function or a template with other files,

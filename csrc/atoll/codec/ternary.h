@@ -1,6 +1,5 @@
 // Encodes again, with three levels, the blocks of a 2-bit encoding that four levels carry badly.
-// docs/internals/wire.md, "Ternary blocks", specifies them. The 2-bit kernels decode both kinds of
-// block.
+// README.md, "Ternary blocks", specifies them. The 2-bit kernels decode both kinds of block.
 //
 // Thread: any. The function is pure and does not allocate.
 // Failure: wrong sizes abort.

@@ -45,7 +45,6 @@ struct Piece {
 
 class PieceQueue {
  public:
-  // 64 MiB: see docs/internals/protocols.md, "Sums made by the caller".
   static constexpr std::uint64_t kPieceBytes = 64u << 20;
   static constexpr std::size_t kMaxPieces = 16;
 

@@ -1,7 +1,7 @@
 """All-reduces in which the caller computes the sums, for example on an accelerator.
 
-The engine passes the received contributions to the caller piece by piece. The rules are in
-docs/internals/protocols.md, "Sums made by the caller".
+The engine passes the received contributions to the caller piece by piece. `Piece` says how they are
+summed, and `sum_on_host` does that.
 
 Thread: any. Usually one thread sums all pieces of an op while another waits for it.
 """
@@ -29,7 +29,8 @@ class Piece:
     """A range of this member's elements for which all contributions have arrived.
 
     The result is the sum of weight * x over the members, in fp32, in the order of `contributions`,
-    divided (in double, rounded once) by `total_weight` unless that is 0 or 1, and encoded.
+    divided (in double, rounded once) by `total_weight` unless that is 0 or 1, and encoded with
+    rounding to nearest.
     """
 
     begin: int

@@ -15,7 +15,7 @@ import script_run
 import torch
 
 RUNNER = Path(script_run.__file__)
-PAGE = Path(__file__).parents[4] / "docs" / "train" / "scripts.md"
+PAGE = Path(__file__).parents[4] / "bench" / "results" / "scripts.md"
 GENERATED = re.compile(r"(?<=<!-- generated from the test's table -->\n).*(?=<!-- end -->)", re.S)
 SECTIONS = script_run.table()
 SCRIPTS = {name: one for section in SECTIONS.values() for name, one in section.items()}
@@ -117,7 +117,7 @@ def tables():
     return "\n".join([*lines, "", ""])
 
 
-def test_the_manual_has_the_table():
+def test_the_page_has_the_table():
     assert sum(not one.says for one in SCRIPTS.values()) >= 30
     assert GENERATED.search(PAGE.read_text())[0] == tables(), f"run: python {__file__}"
 
