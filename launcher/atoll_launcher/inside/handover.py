@@ -76,17 +76,21 @@ class Handover:
             return lambda module: around(getattr(module, owner, module), name, begin)
 
         hooks: dict[str, Callable[[Any], None]] = {
-            "torch.distributed.launcher.api": lambda one: around(one, "launch_agent", self._agent),
-            "accelerate.utils.launch": lambda one: around(
-                one, "prepare_simple_launcher_cmd_env", self._single
+            "torch.distributed.launcher.api": lambda module: around(
+                module, "launch_agent", self._agent
             ),
-            "deepspeed.launcher.multinode_runner": lambda one: around(
-                one.MultiNodeRunner, "__init__", self._refuse_ssh
+            "accelerate.utils.launch": lambda module: around(
+                module, "prepare_simple_launcher_cmd_env", self._single
+            ),
+            "deepspeed.launcher.multinode_runner": lambda module: around(
+                module.MultiNodeRunner, "__init__", self._refuse_ssh
             ),
             "atoll.session.opening": trains("", "next_training"),
             "transformers.trainer": trains("Trainer", "train"),
             **dict.fromkeys(LIGHTNING, trains("Trainer", "fit")),
-            "torch.optim.optimizer": lambda one: one.register_optimizer_step_pre_hook(self._train),
+            "torch.optim.optimizer": lambda module: module.register_optimizer_step_pre_hook(
+                self._train
+            ),
             **vllm_servers.hooks(self._train),  # A server takes one trainer only.
             **refusals.megatron_hooks(bool, self.refuse),
         }
@@ -135,8 +139,10 @@ class Handover:
         if (variables := self._try_alone(found, leave)) is None:
             return {}
         try:
-            os.environ.update({name: one for name, one in variables.items() if one is not None})
-            for name in (name for name, one in variables.items() if one is None):
+            os.environ.update(
+                {name: value for name, value in variables.items() if value is not None}
+            )
+            for name in (name for name, value in variables.items() if value is None):
                 del os.environ[name]
             return launch(config, program, arguments, **rest)
         except _Trains as left:

@@ -81,23 +81,27 @@ def install() -> None:
         **vllm_servers.hooks(vllm_servers.connect_apart),
     }
     for fabric in ("lightning.fabric", "lightning_fabric"):
-        hooks[f"{fabric}.plugins.environments.torchelastic"] = lambda one: around(
-            one.TorchElasticEnvironment, "validate_settings", trainers.count_devices
+        hooks[f"{fabric}.plugins.environments.torchelastic"] = lambda module: around(
+            module.TorchElasticEnvironment, "validate_settings", trainers.count_devices
         )
     if os.getsid(0) == os.getpid():  # The launcher has started it, and not the script.
         watch = LoopWatch(lambda: trainers.has_joined)
-        hooks["torch.optim.optimizer"] = lambda one: around(one.Optimizer, "__init__", watch.add)
+        hooks["torch.optim.optimizer"] = lambda module: around(
+            module.Optimizer, "__init__", watch.add
+        )
     if request.is_wanted:
         refuse_megatron(os.environ)
         hooks |= {
-            "accelerate.accelerator": lambda one: around(
-                one.Accelerator, "backward", trainers.backward
+            "accelerate.accelerator": lambda module: around(
+                module.Accelerator, "backward", trainers.backward
             ),
-            "transformers.trainer": lambda one: around(one.Trainer, "train", trainers.train),
-            **dict.fromkeys(LIGHTNING, lambda one: around(one.Trainer, "fit", trainers.fit)),
-            "huggingface_hub.hf_api": lambda one: guard_uploads(one, trainers.unedited.may_upload),
-            "transformers.integrations.integration_utils": lambda one: guard_trackers(
-                one, trainers.unedited.publishes
+            "transformers.trainer": lambda module: around(module.Trainer, "train", trainers.train),
+            **dict.fromkeys(LIGHTNING, lambda module: around(module.Trainer, "fit", trainers.fit)),
+            "huggingface_hub.hf_api": lambda module: guard_uploads(
+                module, trainers.unedited.may_upload
+            ),
+            "transformers.integrations.integration_utils": lambda module: guard_trackers(
+                module, trainers.unedited.publishes
             ),
             **axolotl.HOOKS,
         }
@@ -197,7 +201,9 @@ class Trainers:
 
     def _is_due(self, callbacks: list[object], trainer: object) -> bool:
         has_callback = any(
-            kind.__module__.startswith("atoll.") for one in callbacks for kind in type(one).__mro__
+            kind.__module__.startswith("atoll.")
+            for callback in callbacks
+            for kind in type(callback).__mro__
         )
         request, name = self._request, type(trainer).__name__
         if has_callback or (self.has_joined and not self._has_added):
@@ -229,7 +235,10 @@ class LoopWatch:
     def add(self, make: Callable[..., None], optimizer: Any, *args: Any, **kwargs: Any) -> None:
         make(optimizer, *args, **kwargs)
         if not self._has_joined():
-            self._optimizers = [*(one for one in self._optimizers if one()), weakref.ref(optimizer)]
+            self._optimizers = [
+                *(reference for reference in self._optimizers if reference()),
+                weakref.ref(optimizer),
+            ]
             if self.thread.ident is None:
                 self.thread.start()
 
@@ -248,6 +257,14 @@ class LoopWatch:
 
     def _writes(self) -> dict[int, int]:
         """Counts the writes to some parameters of each optimizer, and to their gradients."""
-        optimizers = filter(None, (one() for one in self._optimizers))
-        some = (p for one in optimizers for group in one.param_groups for p in group["params"][-4:])
-        return {id(one): one._version + 2 * (one.grad is not None) for one in some}
+        optimizers = filter(None, (reference() for reference in self._optimizers))
+        some = (
+            p
+            for optimizer in optimizers
+            for group in optimizer.param_groups
+            for p in group["params"][-4:]
+        )
+        return {
+            id(parameter): parameter._version + 2 * (parameter.grad is not None)
+            for parameter in some
+        }

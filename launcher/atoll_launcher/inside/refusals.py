@@ -39,6 +39,6 @@ def megatron_hooks(
         return train(*args, **kwargs) if has_joined() else refuse(_MEGATRON)
 
     return {
-        "megatron.training.training": lambda one: around(one, "pretrain", pretrain),
+        "megatron.training.training": lambda module: around(module, "pretrain", pretrain),
         "swift.cli._megatron": lambda _: refuse(_MEGATRON),
     }

@@ -62,7 +62,9 @@ class CallbackRequest:
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Returns what to add to a process's environment `env`."""
-        others = [one for one in env.get("PYTHONPATH", "").split(os.pathsep) if one != _STARTUP]
+        others = [
+            folder for folder in env.get("PYTHONPATH", "").split(os.pathsep) if folder != _STARTUP
+        ]
         paths = os.pathsep.join([_STARTUP, *others * any(others)])
         return {"PYTHONPATH": paths, VARIABLE: json.dumps(asdict(self))}
 

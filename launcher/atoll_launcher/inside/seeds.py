@@ -36,6 +36,8 @@ def seeding_hooks(has_joined: Callable[[], bool]) -> dict[str, Callable[[Any], N
     return {
         "numpy.random": lambda numpy: numpy.seed(seed),
         "torch": lambda torch: torch.manual_seed(seed),
-        "torch.utils.data.sampler": lambda one: around(one.RandomSampler, "__iter__", shuffle),
+        "torch.utils.data.sampler": lambda module: around(
+            module.RandomSampler, "__iter__", shuffle
+        ),
         "atoll.distributed.group": draw_apart,
     }

@@ -82,7 +82,7 @@ class Top:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._quit.set)
-        tasks = [asyncio.create_task(one) for one in (self._observer.run(), self._poll_links())]
+        tasks = [asyncio.create_task(task) for task in (self._observer.run(), self._poll_links())]
         try:
             with _reading_keys(self._on_key) if self._is_interactive else contextlib.nullcontext():
                 await (self._draw() if self._is_interactive else self._repeat(lambda: None))
@@ -129,10 +129,10 @@ class Top:
         self._state = replace(self._state, dashboard=dashboard, verdict=self._observer.verdict)
         if self._sinks is not None:
             self._sinks.write(event)
-        for one in () if self._is_interactive else self._progress.pass_on(event):
+        for shown in () if self._is_interactive else self._progress.pass_on(event):
             try:
-                if (line := plain_line(one)) is not None:
-                    print(add_timestamp(line, one.time_s), flush=True)
+                if (line := plain_line(shown)) is not None:
+                    print(add_timestamp(line, shown.time_s), flush=True)
             except BrokenPipeError:
                 self._quit.set()
         # An embedded coordinator may be gone before the next status. Replayed events do not count.

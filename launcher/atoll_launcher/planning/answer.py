@@ -56,10 +56,10 @@ class Answer:
     @property
     def fewer(self) -> Change | None:
         """Fewer sites that are about as fast as all of them, whatever batch those take."""
-        batches = [one.outlook for one in self.changes if one.kind == "batch"]
-        limit = _NOTICEABLE * min(one.likely_hours for one in (self.outlook, *batches))
-        found = (one for one in self.changes if one.kind == "sites")
-        return next((one for one in found if one.outlook.likely_hours < limit), None)
+        batches = [change.outlook for change in self.changes if change.kind == "batch"]
+        limit = _NOTICEABLE * min(change.likely_hours for change in (self.outlook, *batches))
+        found = (change for change in self.changes if change.kind == "sites")
+        return next((change for change in found if change.outlook.likely_hours < limit), None)
 
     @property
     def beats_one_site(self) -> bool:
@@ -129,8 +129,8 @@ def as_object(answer: Answer) -> dict[str, object]:
         "egress_cost": answer.egress_cost,
         "advice": _advice(answer),
         "changes": [
-            {one.kind: one.value, "hours_to_equal_loss": list(one.outlook.equal_hours)}
-            for one in answer.changes
+            {change.kind: change.value, "hours_to_equal_loss": list(change.outlook.equal_hours)}
+            for change in answer.changes
         ],
         "params": question.shape.params,
         "tokens": question.tokens,
@@ -342,8 +342,8 @@ def _advice(answer: Answer) -> str:
     if answer.sites == 1:
         return ""
     limit = min(answer.lone_hours / WORTH, answer.outlook.likely_hours / _NOTICEABLE)
-    good = [one for one in answer.changes if one.outlook.likely_hours <= limit]
-    free = [_change(one) for one in good if one.kind != "line"]
+    good = [change for change in answer.changes if change.outlook.likely_hours <= limit]
+    free = [_change(change) for change in good if change.kind != "line"]
     if not answer.beats_one_site:
         free.append(_ALONE)
     elif answer.fewer is not None:

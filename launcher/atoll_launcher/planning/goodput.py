@@ -97,7 +97,9 @@ def show(
 
 def _parse_request(options: Mapping[str, Any], *, is_auto: bool) -> GoodputRequest:
     """Validates the options and returns the request. Raises MisuseError."""
-    given = GoodputOptions(**{one.name: options[one.name] for one in fields(GoodputOptions)})
+    given = GoodputOptions(
+        **{option.name: options[option.name] for option in fields(GoodputOptions)}
+    )
     if given.mtbf is None and (given.restart is not None or given.pause is not None):
         raise MisuseError("--restart and --pause need --mtbf")
     faults = _parse_faults(given)
@@ -150,8 +152,9 @@ def _request_with_network(
     return GoodputRequest(
         faults=faults,
         step_s=step_s,
-        every={rounds: every[one] for rounds, one in METHOD_OF.items()} | {AUTO: auto_every},
-        wait_s={rounds: waits[one] for rounds, one in METHOD_OF.items()} | {AUTO: auto_wait_s},
+        every={rounds: every[method] for rounds, method in METHOD_OF.items()} | {AUTO: auto_every},
+        wait_s={rounds: waits[method] for rounds, method in METHOD_OF.items()}
+        | {AUTO: auto_wait_s},
         target=plan.target,
     )
 

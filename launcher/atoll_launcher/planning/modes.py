@@ -96,12 +96,12 @@ def _show_prices(options: Mapping[str, Any], *, as_json: bool) -> None:
 
 def _joined(gpus: Sequence[str]) -> str | None:
     """Joins the values of `--gpus 8 --gpu H100`."""
-    if len(gpus) > 1 and sum(not one.isdigit() or len(one) > 3 for one in gpus) != 1:
+    if len(gpus) > 1 and sum(not gpu.isdigit() or len(gpu) > 3 for gpu in gpus) != 1:
         raise click.UsageError(
             "--gpus describes every site, so give it once. Sites that differ go into --links FILE, "
             "each with its step_s"
         )
-    return " ".join(sorted(gpus, key=lambda one: not one.isdigit() or len(one) > 3)) or None
+    return " ".join(sorted(gpus, key=lambda gpu: not gpu.isdigit() or len(gpu) > 3)) or None
 
 
 def _with_pass(options: Mapping[str, Any]) -> dict[str, Any]:

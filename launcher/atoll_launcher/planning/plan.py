@@ -57,7 +57,9 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> None:
     plain = replace(question, is_fine_tune=False, recipe=None)
     is_plain = not (question.is_fine_tune or question.recipe)
     ranked = answer if is_plain else answers.answer_of(plain, wires)
-    predictions = {method: predict(job, one, wires) for method, one in request.choices.items()}
+    predictions = {
+        method: predict(job, choice, wires) for method, choice in request.choices.items()
+    }
     best, why = recommended(predictions, request.target)
     overlap = enough_overlap(job, request.choices["streaming"], wires, request.target)
     if overlap is not None:
@@ -73,11 +75,13 @@ def show(question: Question, parts: Parts, *, as_json: bool) -> None:
     auto = ranked.outlook.auto
     costs = {
         method: method_cost(
-            method, ranked.question.loss_cost(ranked.sites, max(1, job.steps / one.every))
+            method, ranked.question.loss_cost(ranked.sites, max(1, job.steps / choice.every))
         )
-        for method, one in request.choices.items()
+        for method, choice in request.choices.items()
     } | {"auto": ranked.outlook.loss.best}
-    hours = {method: one.hours for method, one in predictions.items()} | {"auto": auto.hours}
+    hours = {method: prediction.hours for method, prediction in predictions.items()} | {
+        "auto": auto.hours
+    }
     factor = ranked.outlook.batch_factor
     equal = {
         name: hours[name] * factor * tokens_for_loss(cost, question.flatness)
@@ -154,7 +158,9 @@ def _print_ranking(costs: dict[str, float], hours: dict[str, float]) -> None:
 def as_object(found: Prediction) -> dict[str, object]:
     """Converts a prediction to JSON values."""
     choice = found.choice
-    figures = {one.name: getattr(found, one.name) for one in fields(found) if one.name != "choice"}
+    figures = {
+        field.name: getattr(found, field.name) for field in fields(found) if field.name != "choice"
+    }
     return {
         "method": choice.method,
         "every": choice.every,

@@ -274,9 +274,9 @@ def _with_network(options: Mapping[str, Any], site: Site | None) -> Mapping[str,
 def _step(options: Mapping[str, Any], shape: Shape, site: Site | None, length: int) -> Step:
     """Returns the step of the options, which recomputes if only that lets the model fit."""
     step = step_of(options, shape, length)
-    for one in (step, replace(step, recomputes=True)):
-        if site is None or auto_fit(shape, site.node, one).gpu_bytes <= site.node.usable_bytes:
-            return one
+    for tried in (step, replace(step, recomputes=True)):
+        if site is None or auto_fit(shape, site.node, tried).gpu_bytes <= site.node.usable_bytes:
+            return tried
     return step
 
 

@@ -108,7 +108,7 @@ class Conductor:
             if not self._play("alone", self._alone):
                 return
         # The launcher gives a trainer a process for each of its devices, if it is told no number.
-        ranks = {one["rank"] for one in evidence.alone.of("step")}
+        ranks = {step["rank"] for step in evidence.alone.of("step")}
         evidence.processes = max(evidence.processes, len(ranks))
         self._request = replace(self._request, processes=evidence.processes)
         if evidence.is_compared and evidence.alone.last("step").get("parts", 0) > 1:
@@ -125,7 +125,7 @@ class Conductor:
         if evidence.together.of("checkpoint") or evidence.resumed.of("checkpoint"):
             with self._taking("islands", "export", Seen()):
                 self._play("export", self._export)
-        troubles = {one.trouble.why for one in evidence.scenes.values() if one.trouble}
+        troubles = {scene.trouble.why for scene in evidence.scenes.values() if scene.trouble}
         if evidence.is_compared and troubles.isdisjoint((Why.CRASH, Why.HANG)):
             self._play("same", self._same)
 
@@ -212,7 +212,7 @@ class Conductor:
         with self._holding(STEADY):
             self._expects = lambda exited: (
                 exited["island"] == STRUCK
-                and not any(one["island"] == STRUCK for one in self._excused)
+                and not any(record["island"] == STRUCK for record in self._excused)
             )
             os.kill(take.pids(STRUCK)[-1], signal.SIGKILL)
             self._wait_for_return(STRUCK, lambda: seen.of("entering", scene.began_s))
@@ -343,7 +343,9 @@ class Conductor:
         take.places.last_save.touch()
 
         def has_paused() -> bool:
-            processes = {(one["island"], one["rank"]) for one in take.seen.of("weights", began_s)}
+            processes = {
+                (record["island"], record["rank"]) for record in take.seen.of("weights", began_s)
+            }
             return len(processes) >= len(ISLANDS) * self._request.processes
 
         with contextlib.suppress(LauncherError, _Late):  # The export then says what it lacks.
@@ -378,12 +380,12 @@ class Conductor:
             # A replica's step is a round, and it reports only now and then.
             is_replica = self._evidence.model["method"] == "replicas"
             reports = seen.of("report", steps[0]["time"], island=island, contributed=True)
-            if not (len(steps) > 2 if is_replica else any(one["round"] for one in reports)):
+            if not (len(steps) > 2 if is_replica else any(report["round"] for report in reports)):
                 return False
         return True
 
     def _are_timed(self) -> bool:
-        return all(len(self._take.seen.steps(one)) > timing.UNTIMED_STEPS for one in ISLANDS)
+        return all(len(self._take.seen.steps(island)) > timing.UNTIMED_STEPS for island in ISLANDS)
 
     def _peers_of(self, island: str) -> set[bytes]:
         with contextlib.suppress(LauncherError):
@@ -470,7 +472,7 @@ class Conductor:
                 return True
             if self._is_ending():
                 raise _SceneOver(Trouble(why=Why.SHORT))
-            signs = [began_s, *(one["time"] for one in seen.steps(island, began_s))]
+            signs = [began_s, *(step["time"] for step in seen.steps(island, began_s))]
             if time.time() > signs[-1] + self._patience_s + 3 * self._round_s():
                 raise _SceneOver(self._take.whereabouts(Why.HANG, [island]))
             return False

@@ -33,14 +33,14 @@ def measured_step(evidence: Evidence) -> dict[str, Any] | None:
     if not steps:
         return None
     is_replica = model["method"] == "replicas"  # Its call includes the optimizer's step.
-    times = [one["script_s"] + is_replica * one["atoll_s"] for one in steps]
+    times = [step["script_s"] + is_replica * step["atoll_s"] for step in steps]
     return {
         "seconds": statistics.median(times),
-        "tokens": statistics.median_low(one["tokens"] for one in steps) or None,
-        "pass_tokens": statistics.median_low(one["tokens"] // one["passes"] for one in steps),
+        "tokens": statistics.median_low(step["tokens"] for step in steps) or None,
+        "pass_tokens": statistics.median_low(step["tokens"] // step["passes"] for step in steps),
         "parts": steps[-1].get("parts", 0),
         "gpus": min(evidence.processes, evidence.gpus) if model["gpu"] else 0,
-        "peak_bytes": max(one["device_bytes"] for one in steps) or None,
+        "peak_bytes": max(step["device_bytes"] for step in steps) or None,
         "layers": model["layers"] or None,
         **{key: model[key] for key in ("params", "trained_params", "gpu", "gpu_bytes")},
     }
@@ -52,29 +52,31 @@ def check_step(evidence: Evidence) -> Check:
     if alone is None or scene is None or scene.trouble:
         return left_open(name, why_missing(evidence))
     each = [timed(evidence.together.steps(island)) for island in ISLANDS]
-    each = [[one for one in steps if one["time"] <= scene.ended_s] for steps in each]
+    each = [[step for step in steps if step["time"] <= scene.ended_s] for steps in each]
     if not all(each):
         return left_open(name, "the islands have taken too few steps", "give more --time")
     step_s = alone["seconds"]
     # The island that waits less does not wait for the other one.
-    added_s = min(statistics.fmean(one["atoll_s"] for one in steps) for steps in each)
+    added_s = min(statistics.fmean(step["atoll_s"] for step in steps) for steps in each)
     if evidence.model["method"] == "replicas":  # They also wait inside backward().
-        both = [one["script_s"] + one["atoll_s"] for one in each[0]]
+        both = [step["script_s"] + step["atoll_s"] for step in each[0]]
         added_s = max(0.0, statistics.fmean(both) - step_s)
     figures = {"step_s": step_s, "added_s": added_s}
     text = f"takes {seconds(step_s)} alone; on islands atoll adds {seconds(added_s)}"
     text += f", or {added_s / step_s:.1%}" if added_s < step_s else ""
     if added_s < _HIGH_SHARE * step_s or added_s < _FELT_S:
         return ok(name, text, **figures)
-    reports = [one for one in evidence.together.of("report") if one["time"] <= scene.ended_s]
-    reports = [one for one in reports if one["island"] == ISLANDS[0]] or [{}]
+    reports = [
+        report for report in evidence.together.of("report") if report["time"] <= scene.ended_s
+    ]
+    reports = [report for report in reports if report["island"] == ISLANDS[0]] or [{}]
     sent = (reports[-1].get("sent_bytes") or 0) * evidence.processes
     wire_s = sent / evidence.rate_bytes_per_s / len(each[0])
     if wire_s < added_s / 2:
         remedy = "the islands compete for this machine, so sites may wait less; try a larger batch"
         return warn(name, text, remedy, **figures)
     text += f", mostly for a link of {rate_text(evidence.rate_bytes_per_s)}"
-    if evidence.model["method"] == "Auto" and any(one.get("chosen_steps") for one in reports):
+    if evidence.model["method"] == "Auto" and any(report.get("chosen_steps") for report in reports):
         remedy = "Auto's first rounds are short; atoll plan predicts the whole run"
         return warn(name, text, remedy, **figures)
     remedy = "exchange less often, or leave sync_every and the codec to atoll.Auto"
@@ -89,7 +91,7 @@ def check_memory(evidence: Evidence) -> Check:
     if not evidence.of_islands("step"):
         return left_open(name, why_missing(evidence))
     records = evidence.of_islands("memory", "step")
-    device = max(one.get("device_bytes", 0) for one in records)
+    device = max(record.get("device_bytes", 0) for record in records)
     ranks = range(evidence.processes)
     host = sum(
         max((r.get("host_bytes", 0) for r in records if r["rank"] == k), default=0) for k in ranks
@@ -109,7 +111,7 @@ def check_memory(evidence: Evidence) -> Check:
         beside = f"plan: {scaled_bytes(planned)}" if planned else "the plan knows only transformers"
         text = f"a GPU's peak is {scaled_bytes(device)} ({beside}); {text}"
     # The outer state takes what the steps leave, and gives way when they grow.
-    needed = max(one.get("needed_bytes") or 0 for one in records) or device
+    needed = max(record.get("needed_bytes") or 0 for record in records) or device
     if needed > _FULL_SHARE * (model["gpu_bytes"] or 0):
         remedy = "a longer batch may not fit; lower the batch size, or see docs/size/planning.md"
         return warn(
@@ -143,7 +145,7 @@ def _planned(evidence: Evidence) -> Fit:
 
 def _leak(evidence: Evidence) -> str:
     """Describes memory that grows in each quarter of the run alone, and would be used up."""
-    samples = [one for one in evidence.alone.of("memory", rank=0) if "steps" in one]
+    samples = [record for record in evidence.alone.of("memory", rank=0) if "steps" in record]
     if len(samples) < 10:
         return ""
     size, total = len(samples) // 5, evidence.alone.steps()[-1]["total"]
@@ -154,7 +156,7 @@ def _leak(evidence: Evidence) -> str:
     }
     for key, (whose, limit) in limits.items():
         # The lowest value of a part leaves out what a step or an exchange holds for a moment.
-        lows = [min(one.get(key, 0) for one in part) for part in parts]
+        lows = [min(record.get(key, 0) for record in part) for part in parts]
         rises = [b - a for a, b in itertools.pairwise(lows)]
         if sum(rises) > _LEAK_BYTES and min(rises) > sum(rises) / 8:
             per_step = sum(rises) / (parts[-1][0]["steps"] - parts[0][0]["steps"])
@@ -168,4 +170,4 @@ def _leak(evidence: Evidence) -> str:
 
 
 def timed(steps: Sequence[Record]) -> list[Record]:
-    return [one for one in steps[UNTIMED_STEPS:] if not math.isnan(one["script_s"])]
+    return [step for step in steps[UNTIMED_STEPS:] if not math.isnan(step["script_s"])]

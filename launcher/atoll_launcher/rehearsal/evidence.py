@@ -69,9 +69,9 @@ class Seen:
 
     def of(self, kind: str, after_s: float = 0.0, **fields: object) -> list[Record]:
         """Returns the records of a kind that are later than `after_s` and have these fields."""
-        found = [one for one in self.by_kind.get(kind, ()) if one["time"] > after_s]
+        found = [record for record in self.by_kind.get(kind, ()) if record["time"] > after_s]
         for name, value in fields.items():
-            found = [one for one in found if one.get(name) == value]
+            found = [record for record in found if record.get(name) == value]
         return found
 
     def last(self, kind: str) -> Record:
@@ -81,7 +81,7 @@ class Seen:
     def steps(self, island: str = STEADY, after_s: float = 0.0) -> list[Record]:
         """Returns the steps of an island's first process."""
         steps = self._steps.get(island, [])
-        return steps[bisect.bisect(steps, after_s, key=lambda one: one["time"]) :]
+        return steps[bisect.bisect(steps, after_s, key=lambda record: record["time"]) :]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,4 +133,6 @@ class Evidence:
     def of_islands(self, *kinds: str, **fields: object) -> list[Record]:
         """Returns such records of the job with two islands, and then of the resumed one."""
         takes = (self.together, self.resumed)
-        return [one for seen in takes for kind in kinds for one in seen.of(kind, 0.0, **fields)]
+        return [
+            record for seen in takes for kind in kinds for record in seen.of(kind, 0.0, **fields)
+        ]

@@ -90,7 +90,7 @@ def _conduct(
 ) -> None:
     env = confined(os.environ)
     evidence.machine, free_bytes = machine.check_gpus(env, _GPUS_SHARE * request.time_s)
-    if any(one.level is Level.FAIL for one in evidence.machine):
+    if any(check.level is Level.FAIL for check in evidence.machine):
         return
     if request.script is None:
         room = flagship.Room(

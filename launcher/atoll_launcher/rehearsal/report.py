@@ -46,9 +46,9 @@ def judge(evidence: Evidence) -> list[Check]:
 
 
 def result_of(checks: Sequence[Check]) -> Result:
-    if any(one.level is Level.FAIL for one in checks):
+    if any(check.level is Level.FAIL for check in checks):
         return Result.FAILED
-    return Result.INCOMPLETE if any(one.is_open for one in checks) else Result.PASSED
+    return Result.INCOMPLETE if any(check.is_open for check in checks) else Result.PASSED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,9 +71,12 @@ class Report:
 
         checks = [
             replace(
-                one, text=clean(one.text), remedy=clean(one.remedy), lines=(*map(clean, one.lines),)
+                check,
+                text=clean(check.text),
+                remedy=clean(check.remedy),
+                lines=(*map(clean, check.lines),),
             )
-            for one in judge(evidence)
+            for check in judge(evidence)
         ]
         logs = {
             f"{take}/{name}": [*map(clean, tail)]
@@ -97,10 +100,10 @@ class Report:
     def text(self) -> str:
         """Returns a line for each check, after the traceback of a failure. The result follows, and
         the forecast unless a check has failed."""
-        lines = [line for one in self.checks if one.lines for line in (*one.lines, "")]
-        for one in self.checks:
-            lines.append(f"{_MARKS[one.level]:<5}{one.name:<8} {one.text}")
-            lines += [f"{'':14}-> {one.remedy}"] if one.remedy else []
+        lines = [line for check in self.checks if check.lines for line in (*check.lines, "")]
+        for check in self.checks:
+            lines.append(f"{_MARKS[check.level]:<5}{check.name:<8} {check.text}")
+            lines += [f"{'':14}-> {check.remedy}"] if check.remedy else []
         lines.append(self.summary())
         if self.forecast is not None and self.result is not Result.FAILED:
             lines += ["", self.forecast.text()]
@@ -113,7 +116,7 @@ class Report:
         unchecked = f"; not checked: {', '.join(skipped)}" if skipped else ""
         if self.result is Result.INCOMPLETE:
             return f"The rehearsal is incomplete after {took}{unchecked}."
-        count = sum(one.level is Level.WARN for one in self.checks)
+        count = sum(check.level is Level.WARN for check in self.checks)
         warnings = f", with {plural(count, 'warning')}" if count else ""
         return f"The rehearsal has passed in {took}{warnings}{unchecked}."
 
@@ -127,8 +130,8 @@ class Report:
             "link_bytes_per_s": evidence.rate_bytes_per_s,
             "processes": evidence.processes,
             "checks": [
-                {key: getattr(one, key) for key in ("name", "level", "text", "remedy", "figures")}
-                for one in self.checks
+                {key: getattr(check, key) for key in ("name", "level", "text", "remedy", "figures")}
+                for check in self.checks
             ],
             "step": costs.measured_step(evidence),
             **(self.forecast.json() if self.forecast else {"recipe": None, "forecast": None}),
@@ -153,7 +156,7 @@ class Report:
         return "\n\n".join(parts) + "\n"
 
     def _names(self, level: Level) -> list[str]:
-        return [*dict.fromkeys(one.name for one in self.checks if one.level is level)]
+        return [*dict.fromkeys(check.name for check in self.checks if check.level is level)]
 
 
 def _block(lines: Sequence[str]) -> str:

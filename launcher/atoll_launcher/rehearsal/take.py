@@ -122,7 +122,7 @@ class Take:
         places = [(*place_of(stack), island, stack) for island, stack in stacks if stack]
         if not places:
             return Trouble(why=why)
-        _, place, island, stack = min(places, key=lambda one: one[0])
+        _, place, island, stack = min(places, key=lambda entry: entry[0])
         return Trouble(why=why, text=f"{island} is {place}", lines=tuple(stack[-_SHOWN_LINES:]))
 
     def interrupt(self) -> None:
@@ -166,7 +166,7 @@ def place_of(stack: Sequence[str]) -> tuple[bool, str]:
     own = [f for f in frames if not (_NOT_OWN.search(f["file"]) or f["file"].startswith(_OF_ATOLL))]
     frame = (own or frames)[-1]
     called = frames[frames.index(frame) + 1 :]
-    is_in_atoll = any(one["file"].startswith(_OF_ATOLL) for one in called)
+    is_in_atoll = any(frame["file"].startswith(_OF_ATOLL) for frame in called)
     place = f"at {Path(frame['file']).name}:{frame['line']}"
     if called:
         place += f", in {'atoll' if is_in_atoll else called[-1]['function'] + '()'}"

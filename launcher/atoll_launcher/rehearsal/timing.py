@@ -34,7 +34,9 @@ def usual_round_s(reports: Sequence[Record]) -> float:
     """Returns the median length of the last rounds. The first one includes the other island's start
     and the link's measurement, and one with a fault includes that."""
     rounds = {
-        (one["island"], one["round"]): one["round_s"] for one in reports if one.get("round_s")
+        (report["island"], report["round"]): report["round_s"]
+        for report in reports
+        if report.get("round_s")
     }
     return float(statistics.median_low([*rounds.values()][-_RECENT_ROUNDS:] or [0.0]))
 
@@ -51,7 +53,7 @@ class Script:
 
     @staticmethod
     def of(steps: Sequence[Record], began_s: float, *, has_ended: bool, params: int) -> Script:
-        times = [one["time"] for one in steps]
+        times = [step["time"] for step in steps]
         gaps = [later - earlier for earlier, later in itertools.pairwise(times)] or [0.0]
         return Script(
             start_s=times[0] - began_s,

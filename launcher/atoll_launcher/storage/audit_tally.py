@@ -70,7 +70,9 @@ class Tally:
             *self._samples.problems(passes=passes, left=extent.left, dropped=extent.dropped)
         ]
         # A shard that the job has skipped by the user's choice is no problem.
-        skipped = [one for one in problems if one.endswith(UNFINISHED)][: extent.unread_shards]
+        skipped = [problem for problem in problems if problem.endswith(UNFINISHED)][
+            : extent.unread_shards
+        ]
         for problem in problems:
             if problem not in skipped:
                 self._report(problem)

@@ -68,8 +68,8 @@ class PlainDisplay(Display):
         self._members: Sequence[str] = ()  # of the last view in which they were known
 
     def event(self, event: Event) -> None:
-        for one in self._progress.pass_on(event):
-            self._show(one)
+        for passed in self._progress.pass_on(event):
+            self._show(passed)
 
     def _show(self, event: Event) -> None:
         line = plain_line(event)

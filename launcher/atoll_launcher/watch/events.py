@@ -235,8 +235,8 @@ class EventsFile:
 
     def write(self, event: Event) -> None:
         """Queues an event without blocking. If the queue is full, drops and counts it."""
-        for one in [event] if self._progress is None else self._progress.pass_on(event):
-            self._put(one)
+        for passed in [event] if self._progress is None else self._progress.pass_on(event):
+            self._put(passed)
 
     def _put(self, event: Event) -> None:
         try:

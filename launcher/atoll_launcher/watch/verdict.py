@@ -71,9 +71,9 @@ def localize_verdict(
         if finding.level != "note"
     ]
     divergences = (
-        one.text
-        for one in verdict.findings
-        if one.kind in ("ruined", "spike", "rising") and one.level == "alarm"
+        finding.text
+        for finding in verdict.findings
+        if finding.kind in ("ruined", "spike", "rising") and finding.level == "alarm"
     )
     return LocalVerdict(
         head=head,
@@ -81,19 +81,25 @@ def localize_verdict(
         also=tuple(finding for finding in findings if not head.text.endswith(finding.text)),
         stands_still=verdict.stands_still,
         key=(verdict.stage, *problems),
-        waits=tuple((one.text, one.since_s) for one in verdict.findings if one.kind == "floor"),
+        waits=tuple(
+            (finding.text, finding.since_s)
+            for finding in verdict.findings
+            if finding.kind == "floor"
+        ),
         is_well=is_well,
         is_training=verdict.stage == "training",
         has_estimate=bool(verdict.until_s),
         divergence=fill_times(next(divergences, ""), now_s),
-        left_out=next((one.text for one in verdict.findings if one.kind == "left_out"), ""),
+        left_out=next(
+            (finding.text for finding in verdict.findings if finding.kind == "left_out"), ""
+        ),
     )
 
 
 def hanging_islands(verdict: pb.Verdict) -> frozenset[str]:
     """Returns the islands whose script hangs."""
-    findings = (one for one in verdict.findings if one.kind in ("still", "hangs"))
-    return frozenset(one.island for one in findings if one.island)
+    findings = (finding for finding in verdict.findings if finding.kind in ("still", "hangs"))
+    return frozenset(finding.island for finding in findings if finding.island)
 
 
 def no_coordinator_verdict(

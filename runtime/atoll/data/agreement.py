@@ -90,9 +90,9 @@ def gather_of(session: DataSession, shards: int) -> Gather:
             words = session.gather_in_island(word, tag=calls, channel=CHANNEL)
         except errors.DeadlineExceeded as error:
             raise errors.DeadlineExceeded(f"{error}; {_SAME_CALLS_HINT}") from None
-        if len({one >> _VALUE_BITS for one in words}) > 1:
+        if len({word >> _VALUE_BITS for word in words}) > 1:
             raise errors.MisuseError(f"the processes of this island differ; {_SAME_CALLS_HINT}")
-        return tuple(_signed(one) for one in words)
+        return tuple(_signed(word) for word in words)
 
     return gather
 
@@ -156,8 +156,8 @@ def agree_on_share(share: Spans, epoch: int, gather: Gather, *, leaving: bool) -
     """Returns the share of the island's first process, and whether any process is `leaving`."""
     numbers = [epoch, *(end for span in share for end in span)]
     words = gather(Topic.SHARE, _digest_of(numbers) << 1 | leaving)
-    if len({one >> 1 for one in words}) > 1:
+    if len({word >> 1 for word in words}) > 1:
         numbers = first_value(numbers, gather)
     epoch, *ends = numbers
     spans: tuple[Span, ...] = tuple(zip(ends[::2], ends[1::2], strict=True))
-    return AgreedShare(spans=spans, epoch=epoch, leaving=any(one & 1 for one in words))
+    return AgreedShare(spans=spans, epoch=epoch, leaving=any(word & 1 for word in words))

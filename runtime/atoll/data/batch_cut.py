@@ -96,7 +96,9 @@ def described(ledger: Ledger, own: Plan, cut: Cut, names: Mapping[bytes, str]) -
             f"{len(names)} islands has {len(names)} times as many as it has alone"
         )
     size, batch = division.size, division.plan.batch_size
-    totals = {one.peer: sum(one.sizes) for one in ledger.ahead or ledger.shares if one.sizes}
+    totals = {
+        share.peer: sum(share.sizes) for share in ledger.ahead or ledger.shares if share.sizes
+    }
     parts = {names.get(peer, "?"): size * n / sum(totals.values()) for peer, n in totals.items()}
     text = f"each step has {cut.counted(size)}, as it has alone"
     verdict = cut.verdict or Verdict()

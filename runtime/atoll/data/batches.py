@@ -424,7 +424,7 @@ ADVICE = {
 def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """Returns the arguments in which two islands differ and must not. Each may split a step into
     batches in its own way."""
-    is_same_step = len({one["batch_size"] * one["accumulate"] for one in (mine, theirs)}) == 1
+    is_same_step = len({plan["batch_size"] * plan["accumulate"] for plan in (mine, theirs)}) == 1
     free = ("batch_size", "accumulate") if is_same_step else ()
     return {k: (mine[k], theirs[k]) for k in mine if mine[k] != theirs[k] and k not in free}
 
@@ -498,7 +498,7 @@ def round_batches(
 
         order = order_for(plan, source.loader.dataset)
     pass_ = Pass(samples=plan.samples, seed=plan.seed, epoch=share.epoch, order=order)
-    sizes = sum(relative_size(one.peer) for one in method.ledger.shares if not one.steps)
+    sizes = sum(relative_size(share.peer) for share in method.ledger.shares if not share.steps)
     members = max(Fraction(1), sizes / source.island_size)
 
     def following(offsets: Integers) -> Integers:
@@ -506,7 +506,11 @@ def round_batches(
 
     lists = sample_lists(pass_, share.spans, own)
     shares = (ledgers.shifted(share.spans, by) for by in counting(stride, stride))
-    later = (one for spans in shares for one in sample_lists(pass_, spans, own)) if stride else None
+    later = (
+        (samples for spans in shares for samples in sample_lists(pass_, spans, own))
+        if stride
+        else None
+    )
     with source.loader.resuming(is_in_round=bool(method.resumed.steps), is_in_pass=is_in_pass):
         loaded = source.loader.batches(lists, following, later) if remaining else ()
     for (begin, end), (first, last), batch in zip(remaining, own, loaded, strict=True):

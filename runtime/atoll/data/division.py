@@ -93,7 +93,7 @@ def divided(
     """
     if not takers:
         return [], division
-    units, sites = [one.plan.unit for one in takers], {one.site for one in takers}
+    units, sites = [taker.plan.unit for taker in takers], {taker.site for taker in takers}
     least = sum(units)
     division = replace(division, size=max(division.plan.batch_size, least))
     size, has_departed = division.size, division.size > division.plan.batch_size or len(sites) > 1
@@ -115,7 +115,7 @@ def divided(
         owed, overruns = owed + due - taken, overruns or not steps_left
     after = replace(division, owed=owed, turn=division.turn + 1, overruns=overruns)
     after = replace(after, has_departed=has_departed or division.has_departed)
-    return [tuple(one) for one in parts.sizes], after
+    return [tuple(sizes) for sizes in parts.sizes], after
 
 
 def dealt(
@@ -156,7 +156,7 @@ def after_round(
         for sizes, samples in zip(shares, trained, strict=True)
     )
     steps = max(begun, default=0)
-    given = (sum(shares[at][:steps]) if at in whole else one for at, one in enumerate(trained))
+    given = (sum(shares[at][:steps]) if at in whole else count for at, count in enumerate(trained))
     returned = sum(map(sum, shares)) - sum(given)
     untaken = sum(regular_sizes(division, shares)[steps:])
     return replace(division, owed=max(0, division.owed + returned - untaken))
@@ -173,20 +173,22 @@ class _Parts:
     def __init__(self, takers: Sequence[Taker], rooms: dict[int, int], turn: int) -> None:
         """It takes the samples out of `rooms`."""
         self._takers, self._rooms = takers, rooms
-        speeds = [one.speed * one.plan.processes for one in takers]
+        speeds = [taker.speed * taker.plan.processes for taker in takers]
         of_site = dict.fromkeys(rooms, 0)
-        for one, speed in zip(takers, speeds, strict=True):
-            of_site[one.site] += speed
+        for taker, speed in zip(takers, speeds, strict=True):
+            of_site[taker.site] += speed
         self._has_all = is_open = min(rooms.values()) == _ENDLESS or len(rooms) == 1
         """Whether every island takes part in every step. A small site's data would not last."""
         self._weights = [
-            max(1, (speed << 16) * rooms[one.site] // of_site[one.site]) if not is_open else speed
-            for one, speed in zip(takers, speeds, strict=True)
+            max(1, (speed << 16) * rooms[taker.site] // of_site[taker.site])
+            if not is_open
+            else speed
+            for taker, speed in zip(takers, speeds, strict=True)
         ]
         # Each island begins a part of a unit behind, which is another in each round.
         self._loads = [
-            one.plan.unit * ((dither(turn) + (at << 16) // len(takers)) % (1 << 16))
-            for at, one in enumerate(takers)
+            taker.plan.unit * ((dither(turn) + (at << 16) // len(takers)) % (1 << 16))
+            for at, taker in enumerate(takers)
         ]
         self.sizes: list[list[int]] = [[] for _ in takers]
 

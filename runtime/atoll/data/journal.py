@@ -76,7 +76,7 @@ def line_of(entry: Entry | Restart) -> str:
     if entry.is_first:
         value["first"] = True
     if entry.extent is not None:
-        value["extent"] = {key: one for key, one in asdict(entry.extent).items() if one}
+        value["extent"] = {key: value for key, value in asdict(entry.extent).items() if value}
     if entry.read:
         value["read"] = {
             peer: [[piece_to_json(piece) for piece in pieces] for pieces in sources]
@@ -211,13 +211,13 @@ class Restarts:
 
     def __init__(self, restarts: Iterable[Restart]) -> None:
         by_time = sorted(restarts, key=lambda restart: restart.time_s)
-        began_s = {one.views: one.time_s for one in reversed(by_time) if one.views}
+        began_s = {restart.views: restart.time_s for restart in reversed(by_time) if restart.views}
         self._restarts = sorted(by_time, key=lambda r: (began_s.get(r.views, r.time_s), r.epoch))
-        self._times_s = [*itertools.accumulate((one.time_s for one in self._restarts), max)]
+        self._times_s = [*itertools.accumulate((restart.time_s for restart in self._restarts), max)]
         self._series: dict[str, list[tuple[int, int]]] = {}  # epochs, and places in `_restarts`
-        for at, one in enumerate(self._restarts):
-            if one.views:
-                self._series.setdefault(one.views, []).append((one.epoch, at))
+        for at, begun in enumerate(self._restarts):
+            if begun.views:
+                self._series.setdefault(begun.views, []).append((begun.epoch, at))
         backwards = (restart.restored for restart in reversed(self._restarts))
         self._lowest_from = [*itertools.accumulate(backwards, min)][::-1]
 

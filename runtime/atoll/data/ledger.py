@@ -186,7 +186,7 @@ def last_step(ledger: Ledger) -> int:
 def pace(ledger: Ledger) -> tuple[int, int]:
     """Returns the steps and the samples that the unsettled rounds are assigned."""
     if ledger.division is not None:
-        rounds = [[one.sizes for one in shares] for shares in (ledger.shares, ledger.ahead)]
+        rounds = [[share.sizes for share in shares] for shares in (ledger.shares, ledger.ahead)]
         steps = sum(max(map(len, shares), default=0) for shares in rounds)
         return steps, sum(sum(sizes) for shares in rounds for sizes in shares)
     if ledger.plan is None:
@@ -214,15 +214,15 @@ def left_at(ledger: Ledger, site: int) -> int:
     left = count(of_site(_unused(ledger), roster, site))
     if ledger.division is not None:
         return max(0, left - ledger.division.dropped(roster.sites[site].data.plan.samples))
-    plans = [one.scaled for one in roster.readers_of(site)] or [roster.sites[site].data.plan]
+    plans = [reader.scaled for reader in roster.readers_of(site)] or [roster.sites[site].data.plan]
     return left if any(plan.steps_in(left) for plan in plans) else 0
 
 
 def with_roster(ledger: Ledger, roster: rosters.Roster) -> Ledger:
     """Replaces the roster, and adds the samples of new map-style data sets to the pass."""
     first, known = roster.sites[0].data, 0 if ledger.plan is None else ledger.plan.samples
-    if plans := [one.plan for one in roster.readers_of(0) or roster.readers]:
-        largest = replace(max(plans, key=lambda one: one.batch_size), samples=roster.samples)
+    if plans := [reader.plan for reader in roster.readers_of(0) or roster.readers]:
+        largest = replace(max(plans, key=lambda plan: plan.batch_size), samples=roster.samples)
         ledger = with_batch(ledger, largest, has_trained=bool(used(ledger)))
     if first.streams or roster.samples == known:
         return replace(ledger, roster=roster, pool=() if first.streams else ledger.pool)
@@ -341,8 +341,10 @@ def _take_divided(
         takers[peer] = divisions.Taker(plan=plan, site=reader.site if reader else 0, speed=speed)
     if roster is not None:
         pools = {site: of_site(pool, roster, site) for site in range(len(roster.sites))}
-    lengths = [one.data.plan.samples for one in roster.sites] if roster else [division.plan.samples]
-    left = {at: max(0, count(one) - division.dropped(lengths[at])) for at, one in pools.items()}
+    lengths = (
+        [site.data.plan.samples for site in roster.sites] if roster else [division.plan.samples]
+    )
+    left = {at: max(0, count(pool) - division.dropped(lengths[at])) for at, pool in pools.items()}
     is_stream = ledger.plan is None
     sizes, division = divisions.divided(
         division, [*takers.values()], None if is_stream else left, steps, ends_after
@@ -484,30 +486,30 @@ def _after_round(
         return None
     shares = ledger.shares
     given = [
-        min(sum(one.sizes), trained.get(one.peer, sum(one.sizes))) if weight > 0 else 0
-        for one, weight in zip(shares, weights, strict=True)
+        min(sum(share.sizes), trained.get(share.peer, sum(share.sizes))) if weight > 0 else 0
+        for share, weight in zip(shares, weights, strict=True)
     ]
     # A member that reads too little of a stream has come to its end.
     whole = [
         at
-        for at, one in enumerate(shares)
-        if (ledger.plan is None and one.peer in trained) or (one in kept and not ledger.lead)
+        for at, share in enumerate(shares)
+        if (ledger.plan is None and share.peer in trained) or (share in kept and not ledger.lead)
     ]
-    return divisions.after_round(ledger.division, [one.sizes for one in shares], given, whole)
+    return divisions.after_round(ledger.division, [share.sizes for share in shares], given, whole)
 
 
 def owing(ledger: Ledger, steps: int) -> Ledger:
     """Notes that the job counts so many of the oldest round's steps, but none of their samples."""
     if (division := ledger.division) is None:
         return ledger
-    lost = sum(divisions.regular_sizes(division, [one.sizes for one in ledger.shares])[:steps])
+    lost = sum(divisions.regular_sizes(division, [share.sizes for share in ledger.shares])[:steps])
     return replace(ledger, division=replace(division, owed=division.owed + lost))
 
 
 def sizes_of(ledger: Ledger, peer: bytes, *, ahead: bool) -> divisions.Sizes:
     """Returns the samples of a member's steps in an open round, if the job divides its batch."""
     shares = ledger.ahead if ahead else ledger.shares
-    return next((one.sizes for one in shares if one.peer == peer), ())
+    return next((share.sizes for share in shares if share.peer == peer), ())
 
 
 def grown(ledger: Ledger, size: int) -> Ledger:
@@ -540,7 +542,7 @@ def with_lead(ledger: Ledger, lead: bool) -> Ledger:
     """Returns all unsettled shares to the pool, for a job that goes on with or without `lead`."""
     division = ledger.division
     for shares in (ledger.shares, ledger.ahead):
-        sizes = [one.sizes for one in shares]
+        sizes = [share.sizes for share in shares]
         division = division and divisions.after_round(division, sizes, [0] * len(sizes))
     ledger = replace(ledger, pool=_unused(ledger), division=division)
     return replace(ledger, shares=(), ahead=(), late=(), lead=lead)
@@ -561,7 +563,7 @@ def _in_order_of(before: Ledger, anew: Ledger) -> Ledger:
     def sizes(ledger: Ledger) -> list[int]:
         return [ledger.epoch, *(count(share.spans) for share in (*ledger.shares, *ledger.ahead))]
 
-    is_alone = all(len(one.shares) == len(one.ahead) == 1 for one in (before, anew))
+    is_alone = all(len(state.shares) == len(state.ahead) == 1 for state in (before, anew))
     is_alike = is_alone and sizes(before) == sizes(anew) and _unused(before) == _unused(anew)
     if not is_alike or before.roster or before.late:
         return anew

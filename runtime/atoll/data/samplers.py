@@ -51,7 +51,7 @@ class SeededSampler:
         twin = _twin_of(sampler)
         self.first = _draw(twin, 0, 0, read)
         """The first pass with the seed 0, by which islands compare their samplers."""
-        again = _draw(twin, 0, 0, lambda one: list(itertools.islice(one, _PROBED)))
+        again = _draw(twin, 0, 0, lambda order: list(itertools.islice(order, _PROBED)))
         pairs = zip(self.first, again, strict=False)
         self._remembers = not all(itertools.starmap(np.array_equal, pairs))
 
@@ -61,7 +61,7 @@ class SeededSampler:
         if (seed, epoch) not in self._passes:
             for at in range(min(self._next, epoch) if self._remembers else epoch, epoch + 1):
                 # A pass begins with the last one's leftovers.
-                kept = {key: one for key, one in self._passes.items() if key[1] >= at - 1}
+                kept = {key: drawn for key, drawn in self._passes.items() if key[1] >= at - 1}
                 self._passes = kept | {(seed, at): _draw(self._sampler, seed, at, self._read)}
             self._next = max(self._next, epoch + 1)
         return self._passes[seed, epoch]
@@ -160,7 +160,7 @@ class SampledBatches(Shards):
         self._dataset, self._collate, self._is_batched = dataset, collate, is_batched
         self._options = options if options.get("num_workers") else {}
         self._passes = SeededSampler(
-            sampler, lambda one: [*map(copy.copy, itertools.islice(one, most))]
+            sampler, lambda order: [*map(copy.copy, itertools.islice(order, most))]
         )
         self._ready: dict[int, tuple[list[Any], int]] = {}
 
@@ -168,7 +168,7 @@ class SampledBatches(Shards):
         if epoch not in self._ready:
             # A draw from torch's generator would be made again after a restart, and shift it.
             for_workers = hash((torch.initial_seed(), seed, epoch)) % (1 << 63)
-            last = {at: one for at, one in self._ready.items() if at == epoch - 1}
+            last = {at: ready for at, ready in self._ready.items() if at == epoch - 1}
             self._ready = last | {epoch: (self._passes.drawn(seed, epoch), for_workers)}
 
     def open(self, number: int, epoch: int) -> Iterator[Batch]:
@@ -195,13 +195,13 @@ class SampledBatches(Shards):
 
     def content(self, *, is_brief: bool = False) -> contents.Content:
         """Summarizes the first batches or, if augmentation changes all of them, the data set."""
-        first = Shards(lambda _: (Batch(self._load(one)) for one in self._passes.first), 1)
+        first = Shards(lambda _: (Batch(self._load(indices)) for indices in self._passes.first), 1)
         content = content_of_stream([first])
         return content or (content_of(self._dataset, is_brief=is_brief) if self._is_batched else "")
 
     def _load(self, indices: Any) -> Any:
         data = self._dataset
-        if self._is_batched and any(isinstance(one, list) for one in indices):
+        if self._is_batched and any(isinstance(item, list) for item in indices):
             # axolotl's packs, for which it has changed how a DataLoader fetches.
             options: dict[str, Any] = {"collate_fn": self._collate, "generator": torch.Generator()}
             return next(iter(torch_data.DataLoader(data, batch_sampler=[indices], **options)))
@@ -228,7 +228,7 @@ def sampled(
     """Returns the arguments of `Session.batches` that stand for a DataLoader's with one sampler."""
     if batch_sampler is None and has_one_length(sampler):
         ordered = Ordered(dataset, sampler, len(sampler))
-        own = {name: one for name, one in options.items() if name != "num_workers"}
+        own = {name: value for name, value in options.items() if name != "num_workers"}
         return {"dataset": ordered.in_batches(batch_size, drop_last=drop_last), "loader": own}
     if batch_sampler is None:
         batch_sampler = torch_data.BatchSampler(sampler, batch_size, drop_last)
@@ -269,7 +269,10 @@ def has_one_length(sampler: Any) -> bool:
     is_exact = isinstance(sampler, Sequence) or type(sampler).__module__.startswith("torch.")
     with contextlib.suppress(LookupError):
         for epoch in () if is_exact or shuffles_all(sampler) or length > _COUNTED else range(3):
-            if _draw(twin, 0, epoch, lambda one: len([*itertools.islice(one, length)])) < length:
+            if (
+                _draw(twin, 0, epoch, lambda order: len([*itertools.islice(order, length)]))
+                < length
+            ):
                 return False
     return True
 
@@ -318,7 +321,9 @@ def set_epoch(parts: Iterable[Any], epoch: int) -> None:
 def _draw(sampler: Any, seed: int, epoch: int, read: Callable[[Iterable[Any]], Any]) -> Any:
     parts = [sampler, *samplers_of(sampler)]
     with seeded(seed + epoch):
-        values = (one for part in parts for one in getattr(part, "__dict__", {}).values())
+        values = (
+            attribute for part in parts for attribute in getattr(part, "__dict__", {}).values()
+        )
         for generator in filter(is_seedable, values):
             seed_generator(generator, seed + epoch)
         set_epoch(parts, epoch)
@@ -335,11 +340,11 @@ def _twin_of(sampler: Any) -> Any:
             return value
         if type(value) is dict or isinstance(value, collections.defaultdict):
             twin = copy.copy(value)
-            twin.update({key: copied("", one) for key, one in value.items()})
+            twin.update({key: copied("", item) for key, item in value.items()})
             return twin
         if type(value) is list:
             is_nested = bool(value) and isinstance(value[0], list | np.ndarray)
-            return [copied("", one) for one in value] if is_nested else [*value]
+            return [copied("", item) for item in value] if is_nested else [*value]
         return value.copy() if type(value) is np.ndarray else value
 
     twin = copy.copy(sampler)

@@ -55,7 +55,7 @@ def batch_parts(data: Any, arguments: Mapping[str, Any]) -> Callable[[int, int, 
 
     def load(number: int, begin: int, end: int) -> Any:
         if type(samples := samples_of(number)) is list and len(samples) == size:
-            return collate([*map(copy.copy, samples[begin:end])])  # It may pop their keys.
+            return collate([*map(copy.copy, samples[begin:end])])  # `collate` may pop keys.
         return collate(items_of(data, indices_of(number)[begin:end]))
 
     return load

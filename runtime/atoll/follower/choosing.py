@@ -39,11 +39,11 @@ def choose(
     last. Then a patch goes before a whole model, and a later round before an earlier one.
     """
     islands: dict[tuple[int, int, str, int], dict[int, pb.Offer]] = {}
-    for one in publishers:
-        for offer in one.offers:
+    for publisher in publishers:
+        for offer in publisher.offers:
             if offer.wish == wish and holders_of(offer, publishers, linked):
-                key = one.training, one.rollback, one.island, one.shards
-                islands.setdefault(key, {})[one.shard] = offer
+                key = publisher.training, publisher.rollback, publisher.island, publisher.shards
+                islands.setdefault(key, {})[publisher.shard] = offer
     choices = [
         Choice(
             training=training,
@@ -63,14 +63,19 @@ def choose(
 
 def has_gone_back(news: pb.FollowNews, training: int, round_: int, rollback: int) -> bool:
     """Returns whether the job has undone this round, which came after that rollback."""
-    if any(one.training == training and one.rollback > rollback for one in news.publishers):
+    if any(
+        publisher.training == training and publisher.rollback > rollback
+        for publisher in news.publishers
+    ):
         return True
     if not (news.round and news.publishers):
         return False
     # A member that trains may have a round that it has not reported yet.
     ends = [
-        (one.training, one.last_round) if one.last_round else (news.training, news.round + 1)
-        for one in news.publishers
+        (publisher.training, publisher.last_round)
+        if publisher.last_round
+        else (news.training, news.round + 1)
+        for publisher in news.publishers
     ]
     return max((news.training, news.round), *ends) < (training, round_)
 
@@ -79,4 +84,8 @@ def holders_of(
     offer: pb.Offer, publishers: Iterable[pb.Publisher], linked: Collection[bytes]
 ) -> set[bytes]:
     """Returns the linked publishers that serve the same parcel."""
-    return {one.id for one in publishers if one.id in linked and offer in one.offers}
+    return {
+        publisher.id
+        for publisher in publishers
+        if publisher.id in linked and offer in publisher.offers
+    }

@@ -48,7 +48,7 @@ class Downloads:
     def fetch(self, offers: Sequence[pb.Offer]) -> list[tuple[dict[str, Any], memoryview]] | None:
         """Returns each parcel's values and data, or None if the publishers of one were lost."""
         digests = [offer.manifest_digest for offer in offers]
-        self._parcels = {key: one for key, one in self._parcels.items() if key in digests}
+        self._parcels = {key: parcel for key, parcel in self._parcels.items() if key in digests}
         self._began, self._is_over = (time.monotonic(), self.received_bytes()), False
         with ThreadPoolExecutor(len(offers), "atoll-fetch") as threads:
             try:
@@ -59,7 +59,7 @@ class Downloads:
             finally:
                 self._is_over = True
         parcels, self._parcels = [self._parcels[digest] for digest in digests], {}
-        return [(one.manifest.values, bytes_of(one.data)) for one in parcels]
+        return [(parcel.manifest.values, bytes_of(parcel.data)) for parcel in parcels]
 
     def _fetch(self, offer: pb.Offer) -> bool:
         key, nbytes = offer.manifest_digest, min(offer.manifest_bytes, MAX_MANIFEST_BYTES)
@@ -120,4 +120,4 @@ class Downloads:
 
     def received_bytes(self) -> int:
         ops = self._link.ops
-        return sum(one.received_bytes for one in ops.engine.stats().links) if ops else 0
+        return sum(link.received_bytes for link in ops.engine.stats().links) if ops else 0

@@ -83,7 +83,7 @@ class Folder:
         self.path, self._own = path, path / OWN
         self._model, self._merge, self._plain = model, merge, plain
         self._importing: threading.Thread | None = None
-        is_taken = path.is_dir() and {one.name for one in path.iterdir()} - {"lost+found"}
+        is_taken = path.is_dir() and {file.name for file in path.iterdir()} - {"lost+found"}
         if path.is_file() or (is_taken and not self._own.is_dir()):
             raise MisuseError(f"{path} is not a follower's folder; name a new or an empty one")
         self._own.mkdir(parents=True, exist_ok=True)
@@ -170,7 +170,11 @@ class Folder:
         with contextlib.suppress(*_UNREADABLE):
             setup, _ = self._stored(self.path)
             is_same = (setup.heads, setup.options) == (heads, options)
-            if is_same and setup.names and all((self.path / one).is_file() for one in setup.files):
+            if (
+                is_same
+                and setup.names
+                and all((self.path / file).is_file() for file in setup.files)
+            ):
                 with safetensors.safe_open(self.path / setup.weights, "pt") as file:
                     rest = {key: file.get_tensor(key) for key in setup.rest}
                 if {key: digest_of(tensor) for key, tensor in rest.items()} == setup.rest:
@@ -203,9 +207,11 @@ class Folder:
             heads=heads,
             options=options,
             weights=result.weights[0] if result.weights[0] in _WEIGHTS else WEIGHTS,
-            files=sorted(str(one.relative_to(draft)) for one in draft.rglob("*") if one.is_file()),
+            files=sorted(
+                str(file.relative_to(draft)) for file in draft.rglob("*") if file.is_file()
+            ),
             names=names,
-            rest={key: one for key, one in digests.items() if names and key not in names},
+            rest={key: digest for key, digest in digests.items() if names and key not in names},
         )
         return setup, tensors, result.warnings
 
@@ -213,7 +219,7 @@ class Folder:
         with contextlib.suppress(*_UNREADABLE):
             before, _ = self._stored(self.path)
             return (before.weights, before.files) == (setup.weights, setup.files) and all(
-                filecmp.cmp(draft / one, self.path / one, shallow=False) for one in setup.files
+                filecmp.cmp(draft / file, self.path / file, shallow=False) for file in setup.files
             )
         return False
 
@@ -223,7 +229,7 @@ class Folder:
         if not any((ready / name).exists() for name in _WEIGHTS):
             return
         setup, _ = self._stored(ready)
-        before = {name for one in self._own.glob("*.json") for name in _files_in(one)}
+        before = {name for listing in self._own.glob("*.json") for name in _files_in(listing)}
         for name in (*_WEIGHTS, *before.difference(setup.files)):
             (self.path / name).unlink(missing_ok=True)
         for name in (*setup.files, setup.weights):
@@ -255,7 +261,7 @@ def names_in(stored: Mapping[str, str], trained: Trained) -> dict[str, str] | No
         inner = name.removeprefix(trained.prefix)
         return [name, inner, inner.replace(f".{trained.active[0]}.", ".")]
 
-    frozen = {one for name in trained.frozen for one in spellings(name)}
+    frozen = {spelling for name in trained.frozen for spelling in spellings(name)}
     keys: defaultdict[str, list[str]] = defaultdict(list)
     own: defaultdict[str, list[str]] = defaultdict(list)
     for key in stored.keys() - frozen:
@@ -264,7 +270,12 @@ def names_in(stored: Mapping[str, str], trained: Trained) -> dict[str, str] | No
         own[digest_of(tensor)].append(name)
     names: dict[str, str] = {}
     for content, alike in own.items():
-        found = {one: name for name in alike for one in spellings(name) if one in keys[content]}
+        found = {
+            spelling: name
+            for name in alike
+            for spelling in spellings(name)
+            if spelling in keys[content]
+        }
         found = found or dict(zip(keys[content][:1], alike, strict=False))
         if not len(alike) == len(keys[content]) == len(found) == len({*found.values()}):
             return None

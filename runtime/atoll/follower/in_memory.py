@@ -55,13 +55,13 @@ def follow(
     if not isinstance(model, torch.nn.Module):
         raise MisuseError(f"follow needs a torch.nn.Module first, not a {type(model).__name__}")
     require_reachable(model)
-    if any(one.is_meta or is_piece(one) for one in model.parameters()):
+    if any(parameter.is_meta or is_piece(parameter) for parameter in model.parameters()):
         raise MisuseError("follow needs whole parameters, and these are sharded or on meta")
     given = {**(settings or {}), **({"coordinator": coordinator} if coordinator else {})}
     resolved = session_settings(given)
     if resolved.coordinator is None:
         raise ConfigError('name the job: follow(model, "HOST:PORT"), or set ATOLL_COORDINATOR')
-    own = {one.dtype for one in model.parameters()}
+    own = {parameter.dtype for parameter in model.parameters()}
     dtype = dtype or (own.pop() if own in ({torch.bfloat16}, {torch.float16}) else None)
     name = str(dtype or "").removeprefix("torch.")
     return _versions(Follower(resolved, identity_of(resolved), every_s=every, dtype=name), model)

@@ -92,7 +92,7 @@ class Part:
     def _read_head(self, head: bytes) -> None:
         self.head, self._files = head, tensors_in(zstandard.decompress(head))
         self._layout = json.loads(self._files.pop(LAYOUT).numpy().tobytes())
-        self._pieces = {name: parse_piece(one) for name, one in self._layout["pieces"].items()}
+        self._pieces = {name: parse_piece(piece) for name, piece in self._layout["pieces"].items()}
         if self._layout["entries"] != self._flat.entries:
             self._flat = Flat(self._layout["entries"])
 

@@ -205,7 +205,7 @@ class Follower:
         whole_s = calm_s = time.monotonic()
         while not (until() or self._is_closed):
             news, now_s = link.news, time.monotonic()
-            if not self.parts and any(one.has_config for one in news.publishers):
+            if not self.parts and any(publisher.has_config for publisher in news.publishers):
                 self.on_config()
             choice = choose(news.publishers, self._wishes, link.linked)
             calm_s = self._explain_wait(news, calm_s)
@@ -236,7 +236,9 @@ class Follower:
         return is_open and choice.is_whole and any(part.digest for part in self.parts)
 
     def _answered(self, news: pb.FollowNews) -> set[bytes]:
-        return {x.id for x in news.publishers if any(one.wish == self._wishes for one in x.offers)}
+        return {
+            x.id for x in news.publishers if any(offer.wish == self._wishes for offer in x.offers)
+        }
 
     def _take(self, choice: Choice) -> bool | None:
         """Returns whether the version is intact, or None if it has not arrived yet."""
@@ -250,7 +252,7 @@ class Follower:
             self._nbytes += sum(offer.manifest_bytes for offer in choice.offers)
             with ThreadPoolExecutor(len(parcels), "atoll-fetch") as threads:
                 if not all(
-                    list(threads.map(lambda part, one: part.take(*one), self.parts, parcels))
+                    list(threads.map(lambda part, parcel: part.take(*parcel), self.parts, parcels))
                 ):
                     return False
             self._held = choice.training, choice.round, [part.digest for part in self.parts]
@@ -278,7 +280,9 @@ class Follower:
         def has_last() -> bool:
             own = self._note.training, self._note.round
             ended = (
-                (one.training, one.last_round) for one in link.news.publishers if one.last_round
+                (publisher.training, publisher.last_round)
+                for publisher in link.news.publishers
+                if publisher.last_round
             )
             return not link.is_connected or all(last <= own for last in ended)
 
@@ -302,14 +306,18 @@ class Follower:
         link, now_s, address = self._link, time.monotonic(), self._link.route.current
         if link.failure is not None:
             raise link.failure
-        if news.publishers and all(one.problem for one in news.publishers):
+        if news.publishers and all(publisher.problem for publisher in news.publishers):
             raise errors.MisuseError(news.publishers[0].problem)
         self._has_connected |= link.is_connected
         self._give_up_if_gone(now_s)
-        unlinked = [one for one in news.publishers if one.id not in link.linked]
-        reached = {one.island for one in news.publishers} - {one.island for one in unlinked}
-        delayed = [one for one in news.publishers if one.delay and not one.offers]
-        reached -= {one.island for one in delayed}
+        unlinked = [publisher for publisher in news.publishers if publisher.id not in link.linked]
+        reached = {publisher.island for publisher in news.publishers} - {
+            publisher.island for publisher in unlinked
+        }
+        delayed = [
+            publisher for publisher in news.publishers if publisher.delay and not publisher.offers
+        ]
+        reached -= {publisher.island for publisher in delayed}
         if link.is_connected and reached:
             self._said = ""
             return now_s
@@ -394,17 +402,19 @@ class Follower:
     def _look(self) -> float:
         link, news, routes = self._link, self._link.news, {}
         unreached, link.unreached = link.unreached, set()
-        relayed = (set(self._note.relayed) ^ unreached) & {one.id for one in news.publishers}
-        for one in news.publishers:
-            names = tuple(uris_of(news.job, one.island)) if self._identity else ()
-            endpoints = tuple((at.host, at.port) for at in one.endpoints)
-            if one.id in relayed and news.relay.port:
-                pair = Relayed(one=link.id, other=one.id, relay=HOST_RELAY)
-                routes[one.id] = replace(
+        relayed = (set(self._note.relayed) ^ unreached) & {
+            publisher.id for publisher in news.publishers
+        }
+        for publisher in news.publishers:
+            names = tuple(uris_of(news.job, publisher.island)) if self._identity else ()
+            endpoints = tuple((at.host, at.port) for at in publisher.endpoints)
+            if publisher.id in relayed and news.relay.port:
+                pair = Relayed(one=link.id, other=publisher.id, relay=HOST_RELAY)
+                routes[publisher.id] = replace(
                     link.relay(), names=names, ticket=ticket(news.secret, pair)
                 )
             elif endpoints:
-                routes[one.id] = Route(names=names, endpoints=endpoints)
+                routes[publisher.id] = Route(names=names, endpoints=endpoints)
         link.keep(routes)
         with self._note_lock:
             self._note.relayed[:] = sorted(relayed)
@@ -423,8 +433,12 @@ class Follower:
     def _is_packed(self, news: pb.FollowNews) -> bool:
         """Returns whether some of an island's parcels are there, and others are being packed."""
         answered = self._answered(news)
-        begun = {one.island for one in news.publishers if one.id in answered}
-        lacking = {one.island for one in news.publishers if not (one.id in answered or one.delay)}
+        begun = {publisher.island for publisher in news.publishers if publisher.id in answered}
+        lacking = {
+            publisher.island
+            for publisher in news.publishers
+            if not (publisher.id in answered or publisher.delay)
+        }
         return self._note.HasField("wish") and not begun.isdisjoint(lacking)
 
     def _notice_going_back(self, news: pb.FollowNews) -> None:

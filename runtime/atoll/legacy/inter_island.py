@@ -108,7 +108,10 @@ class InterIslandMethod:
 
     def _settings(self) -> tuple[object, ...]:
         subclass_fields = fields(self)[len(fields(InterIslandMethod)) :]
-        return (type(self).__name__, *(getattr(self, one.name) for one in subclass_fields))
+        return (
+            type(self).__name__,
+            *(getattr(self, own_field.name) for own_field in subclass_fields),
+        )
 
     # ---- schedule --------------------------------------------------------------------------------
 

@@ -208,7 +208,7 @@ class OuterRound:
         groups = [[participants.contributors[number] for number in each] for each in numbers]
         joins = any(each.name == self.settings.island for each in participants.joiners)
         island = leader.island if joins else self.settings.island
-        group = next(each for each in groups if island in (one.name for one in each))
+        group = next(each for each in groups if island in (member.name for member in each))
         ending = self._shards_ending(leader.step)
 
         sums = {} if joins else (yield from self._sum_messages(group, ending))

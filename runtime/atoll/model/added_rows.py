@@ -78,8 +78,14 @@ def _added_in(parameter: torch.Tensor, first: int) -> tuple[int, torch.Tensor]:
 def _grown_in(model: torch.nn.Module) -> Iterator[tuple[str, tuple[torch.Tensor, int]]]:
     """Yields the frozen embeddings that have more rows than their base model's, with the first
     added element. Those that are not sharded by rows are left out."""
-    frozen = {id(one): name for name, one in parameters_of(model).items() if not one.requires_grad}
-    pretrained = (one for one in model.modules() if hasattr(type(one), "resize_token_embeddings"))
+    frozen = {
+        id(parameter): name
+        for name, parameter in parameters_of(model).items()
+        if not parameter.requires_grad
+    }
+    pretrained = (
+        module for module in model.modules() if hasattr(type(module), "resize_token_embeddings")
+    )
     owner: Any = next(pretrained, None) if frozen else None
     if owner is None:
         return
@@ -89,7 +95,7 @@ def _grown_in(model: torch.nn.Module) -> Iterator[tuple[str, tuple[torch.Tensor,
         return
     rows, hidden, nbytes = vocabulary_in(owner.config.to_dict()), weights_of(model).hidden(), 0
     layers = (owner.get_input_embeddings(), owner.get_output_embeddings()) if rows > before else ()
-    for shown in (getattr(one, kind, None) for one in layers for kind in ("weight", "bias")):
+    for shown in (getattr(layer, kind, None) for layer in layers for kind in ("weight", "bias")):
         parameter: Any = hidden.get(id(shown), shown)
         if (name := frozen.pop(id(parameter), None)) and _has_rows(parameter, rows):
             first = whole_numel(parameter) // rows * before

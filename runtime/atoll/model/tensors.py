@@ -39,7 +39,7 @@ def local_of(tensor: torch.Tensor) -> torch.Tensor:
     # The result of a collective that is still running waits only while it is wrapped.
     if is_wrapper(local) and not hasattr(local, "trigger_wait"):
         inner = list(inner_tensors(local.detach()).values())
-        if [(one.shape, one.dtype) for one in inner] == [(local.shape, local.dtype)]:
+        if [(part.shape, part.dtype) for part in inner] == [(local.shape, local.dtype)]:
             return inner[0]
     return local
 

@@ -193,9 +193,9 @@ class DurableReplicas(SavedState):
             theirs = stored.get(like[name], [])
             if like[name] in own and [p.shape for p in stored[name]] == [p.shape for p in theirs]:
                 pairs = zip(stored[name], theirs, strict=True)
-                stored[name] = [replace(one, piece=other.piece) for one, other in pairs]
+                stored[name] = [replace(part, piece=other.piece) for part, other in pairs]
                 shape = own[like[name]].shape
-            elif any(one.piece for one in theirs):
+            elif any(part.piece for part in theirs):
                 raise MismatchError(f"{name} cannot be sharded anew; resume with the same layout")
             tensors.append([name, dtype, shape])
         self.restoring(values | {"tensors": tensors})

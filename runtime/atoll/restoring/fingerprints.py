@@ -52,7 +52,7 @@ class Fingerprints:
     def begin(self, scopes: Mapping[str, Any], *, is_first: bool) -> None:
         """Takes the fingerprints at the start of a loop."""
         values = self.values(scopes)
-        self._begun, self._ids = self._taken(values), {p: id(one) for p, one in values.items()}
+        self._begun, self._ids = self._taken(values), {p: id(value) for p, value in values.items()}
         if is_first:
             self._first, self._fresh = self._begun, set()
 
@@ -63,9 +63,9 @@ class Fingerprints:
         every, roots = self.values(scopes), {*map(_root_of, self._first)}
         self._fresh |= {p for p in every.keys() - roots if self._ids.get(p) != id(every[p])}
         values = {
-            path: one
-            for path, one in every.items()
-            if _root_of(path) not in self._fresh or (with_late and type(one) is int)
+            path: value
+            for path, value in every.items()
+            if _root_of(path) not in self._fresh or (with_late and type(value) is int)
         }
         return {
             path: [self._first.get(path), self._begun.get(path), now]
@@ -75,7 +75,7 @@ class Fingerprints:
 
     def differing(self, scopes: Mapping[str, Any], job: Prints) -> dict[str, Any]:
         """Returns the values that differ, by scope and path."""
-        values = {path: one for path, one in self.values(scopes).items() if path in job}
+        values = {path: value for path, value in self.values(scopes).items() if path in job}
         found = {}
         for path, now in self._taken(values).items():
             is_alike = (
@@ -136,10 +136,10 @@ class Fingerprints:
 
     def _taken(self, values: Mapping[str, Any]) -> dict[str, int]:
         leaves = {
-            path: [len(one) if isinstance(one, _CONTAINERS) else type(one).__name__]
-            if self._has_named_parts(one)
-            else [*self._leaves(one, _DEPTH)]
-            for path, one in values.items()
+            path: [len(value) if isinstance(value, _CONTAINERS) else type(value).__name__]
+            if self._has_named_parts(value)
+            else [*self._leaves(value, _DEPTH)]
+            for path, value in values.items()
         }
         texts = _texts(leaves).items()
         return {path: xxhash.xxh32_intdigest(text.encode()) >> 16 for path, text in texts}
@@ -172,18 +172,23 @@ class Fingerprints:
         parts = [*frames.parts_of(value).values()]
         if isinstance(value, torch.nn.Module):
             own = [
-                one for one in (*value.parameters(), *value.buffers()) if not self._is_apart(one)
+                tensor
+                for tensor in (*value.parameters(), *value.buffers())
+                if not self._is_apart(tensor)
             ]
-            return [own, [one for one in parts if torch.is_tensor(one) and not self._is_apart(one)]]
-        is_loader = any(issubclass(type(one), DataLoader) for one in parts)  # as Accelerate's
+            return [
+                own,
+                [part for part in parts if torch.is_tensor(part) and not self._is_apart(part)],
+            ]
+        is_loader = any(issubclass(type(part), DataLoader) for part in parts)  # as Accelerate's
         is_declared = (has_state(value) and not is_loader) or frames.is_of_script(value)
-        return [one for one in parts if is_declared or issubclass(type(one), _ARRAYS)]
+        return [part for part in parts if is_declared or issubclass(type(part), _ARRAYS)]
 
 
 def names_of(paths: Mapping[str, Any]) -> list[str]:
     """Returns the names that `keep` would take for these paths."""
     names = dict.fromkeys(path.partition(" ")[2].partition("[")[0] for path in paths)
-    return [one for one in names if not any(one.startswith(f"{other}.") for other in names)]
+    return [name for name in names if not any(name.startswith(f"{other}.") for other in names)]
 
 
 def _texts(leaves: Mapping[str, list[Any]]) -> dict[str, str]:

@@ -56,7 +56,7 @@ def walk(
                 if not (
                     issubclass(type(value), (dict, *frames.SEQUENCES)) and len(value) > MOST_ITEMS
                 ):
-                    waiting += (((*path, k), one) for k, one in frames.parts_of(value).items())
+                    waiting += (((*path, k), part) for k, part in frames.parts_of(value).items())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,12 +86,12 @@ class FoundObjects:
 
     @property
     def values(self) -> list[Any]:
-        return [one.value for one in self._objects]
+        return [found.value for found in self._objects]
 
     def search(self, variables: Mapping[Path, Any], *, with_schedules: bool = True) -> None:
         """Without `with_schedules` it leaves out those of the inner optimizer."""
-        within = (one for _, one in islice(walk({(): self._inner}, _is_object), MOST_ITEMS))
-        inside = {id(one) for one in within if issubclass(type(one), Optimizer)}
+        within = (value for _, value in islice(walk({(): self._inner}, _is_object), MOST_ITEMS))
+        inside = {id(value) for value in within if issubclass(type(value), Optimizer)}
         inside |= {*map(id, (*generators(), random.random.__self__))}  # type: ignore[attr-defined]
         paths: dict[int, tuple[Path, Any]] = {}
         modules = []
@@ -103,24 +103,24 @@ class FoundObjects:
             inside |= {*map(id, schedules.with_parts(value)[1:])}
             if not with_schedules and id(getattr(value, "optimizer", value)) in inside:
                 inside.add(id(value))
-        found = [one for key, one in paths.items() if key not in inside]
-        self._objects = [self._described(*one, modules) for one in found]
-        self.ids = {id(x) for one in self._objects for x in (one.value, *one.tensors)}
-        drawing = {id(one): one for one in self.values if is_generator(one)}
+        found = [path for key, path in paths.items() if key not in inside]
+        self._objects = [self._described(*item, modules) for item in found]
+        self.ids = {id(x) for found in self._objects for x in (found.value, *found.tensors)}
+        drawing = {id(value): value for value in self.values if is_generator(value)}
         self._first_draws = {k: self._first_draws.get(k) or Saved([drawing[k]]) for k in drawing}
 
     def saved(self) -> dict[str, State]:
         """Returns their states, without copying tensors. A generator counts once it has drawn."""
         states: dict[str, State] = {}
-        for key, one in self._keyed():
-            first = self._first_draws.get(id(one.value))
+        for key, found in self._keyed():
+            first = self._first_draws.get(id(found.value))
             if first is None or first.have_drawn:
-                state: State = {"class": type(one.value).__name__, "path": one.path}
+                state: State = {"class": type(found.value).__name__, "path": found.path}
                 states[key] = state
-                state |= {"state": stateful_of(key, one.value).state(), "tensors": one.tensors}
-                if isinstance(one.value, LRScheduler):
-                    state["made"] = settings_of_schedule(one.value)
-                    state["count"] = schedules.count_of(one.value)
+                state |= {"state": stateful_of(key, found.value).state(), "tensors": found.tensors}
+                if isinstance(found.value, LRScheduler):
+                    state["made"] = settings_of_schedule(found.value)
+                    state["count"] = schedules.count_of(found.value)
         return states
 
     def restore(self, states: Mapping[str, State], stream: str | None) -> dict[str, str]:
@@ -129,7 +129,9 @@ class FoundObjects:
         free, misfits, chosen = dict(self._keyed()), {}, {}
         for key, state in states.items():
             wanted = state["class"], state["path"]
-            alike = [k for k, one in free.items() if (type(one.value).__name__, one.path) == wanted]
+            alike = [
+                k for k, found in free.items() if (type(found.value).__name__, found.path) == wanted
+            ]
             chosen[key] = free.pop(key if key in alike else next(iter(alike), ""), None)
         for key, state in states.items():
             if (one := chosen[key] or free.pop(key, None)) is not None:
@@ -147,21 +149,23 @@ class FoundObjects:
                 schedules.step_to(schedule, count)
 
     def _keyed(self) -> Iterator[tuple[str, _Object]]:
-        totals, before = Counter(one.kind for one in self._objects), Counter[str]()
-        for one in self._objects:
-            before[one.kind] += 1
-            yield f"{one.kind}, {before[one.kind]} of {totals[one.kind]}", one
+        totals, before = Counter(found.kind for found in self._objects), Counter[str]()
+        for found in self._objects:
+            before[found.kind] += 1
+            yield f"{found.kind}, {before[found.kind]} of {totals[found.kind]}", found
 
     def _described(self, path: Path, value: Any, modules: list[torch.nn.Module]) -> _Object:
         trained = stepped_by(getattr(value, "optimizer", value))
-        outside = [one for one in stepped_by(value) if not self._is_elsewhere(one)]
+        outside = [tensor for tensor in stepped_by(value) if not self._is_elsewhere(tensor)]
         ids = {*map(id, outside)}
-        owners = (one for one in modules if ids and ids & {*map(id, one.parameters())})
-        buffers = {id(x): x for one in owners for x in one.buffers() if not self._is_elsewhere(x)}
+        owners = (module for module in modules if ids and ids & {*map(id, module.parameters())})
+        buffers = {
+            id(x): x for module in owners for x in module.buffers() if not self._is_elsewhere(x)
+        }
         return _Object(
             value=value,
             path=text_of(path),
-            kind=f"{type(value).__name__} of {sum(one.numel() for one in trained)}",
+            kind=f"{type(value).__name__} of {sum(tensor.numel() for tensor in trained)}",
             tensors=[*outside, *buffers.values()],
         )
 

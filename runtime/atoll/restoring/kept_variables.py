@@ -43,7 +43,9 @@ _PROGRAM = (
     *(*frames.CODE, type(print), logging.Logger, torch.device, np.dtype, range),
     *(Dataset, DataLoader),
 )
-_KINDS = {one.__name__: one for one in (*SEQUENCES, dict, OrderedDict, Namespace, SimpleNamespace)}
+_KINDS = {
+    kind.__name__: kind for kind in (*SEQUENCES, dict, OrderedDict, Namespace, SimpleNamespace)
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +64,9 @@ class KeptVariable:
         """Raises MisuseError if there is no such variable, or if a part of it cannot be saved."""
         is_path = isinstance(name, str) and name[:1].isidentifier() and not _KEY.sub("", name)
         keys = _KEY.findall(name) if is_path else []
-        self.path = [one or (key[1:-1] if key[0] in "'\"" else int(key)) for one, key in keys]
+        self.path = [
+            attribute or (key[1:-1] if key[0] in "'\"" else int(key)) for attribute, key in keys
+        ]
         self.scope = frames.scope_with(keys[0][0], callers) if is_path else None
         if self.scope is None:
             raise MisuseError(
@@ -122,7 +126,7 @@ class KeptVariable:
         parts, is_container = parts_of(value), isinstance(value, (dict, *SEQUENCES))
         state["module"] = type(value).__module__
         is_unnamed = is_container and not hasattr(value, "_fields")
-        if is_unnamed and all(type(one) in _PLAIN for one in parts.values()):
+        if is_unnamed and all(type(part) in _PLAIN for part in parts.values()):
             return state | {"value": value}
         if has_state(value):
             state["state"] = stateful_of(path, value).state()
@@ -131,9 +135,9 @@ class KeptVariable:
             raise Unsendable(f"{path} is a {type(value).__module__}.{type(value).__qualname__}")
         inner = {
             key: self._saved(
-                one, path + frames.name_of(value, key), (*within, id(value)), elsewhere
+                part, path + frames.name_of(value, key), (*within, id(value)), elsewhere
             )
-            for key, one in parts.items()
+            for key, part in parts.items()
         }
         if is_container:
             return state | {"items": [*map(list, inner.items())], "is_whole": True}
@@ -145,10 +149,10 @@ class KeptVariable:
         def parts(states: Any, *, holder: Any) -> dict[Any, Any]:
             before = parts_of(own) if own is not UNBOUND else {}
             restored = {}
-            for key, one in states:
+            for key, saved in states:
                 place = path + frames.name_of(holder, key)
                 part = before.get(key, UNBOUND)
-                restored[key] = self._restored(part, one, place, stream, elsewhere)
+                restored[key] = self._restored(part, saved, place, stream, elsewhere)
             return restored
 
         value: Any = state.get("value")
@@ -162,7 +166,7 @@ class KeptVariable:
         if torch.is_tensor(value):
             return _tensor_like(own, state, elsewhere, is_in_place=is_in_place)
         if isinstance(value, (dict, *SEQUENCES)):
-            items = [(key, {**state, "value": one}) for key, one in parts_of(value).items()]
+            items = [(key, {**state, "value": part}) for key, part in parts_of(value).items()]
             kind = type(own) if isinstance(own, type(value)) else type(value)
             return _filled(own, kind, parts(items, holder=value), is_in_place=is_in_place)
         if isinstance(value, set) and isinstance(own, set) and is_in_place:
@@ -202,7 +206,11 @@ class KeptVariable:
             return type(own)
         module = getattr(sys.modules.get(state.get("module", "")), "__dict__", {})
         found = (holder.get(name) for holder in (parts_of(self.scope), self._globals, module))
-        kinds = [one for one in found if isinstance(one, type) and frames.is_of_script(one)]
+        kinds = [
+            candidate
+            for candidate in found
+            if isinstance(candidate, type) and frames.is_of_script(candidate)
+        ]
         kinds += [_KINDS.get(name, dict)] * (name in _KINDS or name == "defaultdict")
         if not kinds:
             raise TypeError(f"the job's value has a {name or 'part'} that this script has not made")
@@ -214,7 +222,7 @@ def _is_program(value: object) -> bool:
     if isinstance(value, _PROGRAM):
         return True
     holders = [value, *(parts_of(value).values() if _is_record(value) else ())]
-    return any(type(one).__module__.startswith("atoll.") for one in holders)
+    return any(type(holder).__module__.startswith("atoll.") for holder in holders)
 
 
 def _is_record(value: Any) -> bool:
@@ -224,9 +232,9 @@ def _is_record(value: Any) -> bool:
 
 def _beside_state(module: torch.nn.Module) -> dict[str, Any]:
     """Returns what `state_dict()` leaves out: a counter of steps, or the sums of a metric."""
-    own = {name: one if type(one) is list else [one] for name, one in vars(module).items()}
+    own = {name: value if type(value) is list else [value] for name, value in vars(module).items()}
     kinds = (int, float, torch.Tensor)
-    return {n: vars(module)[n] for n in own if all(type(one) in kinds for one in own[n])}
+    return {n: vars(module)[n] for n in own if all(type(item) in kinds for item in own[n])}
 
 
 def _tensor_like(own: Any, state: State, elsewhere: Elsewhere, *, is_in_place: bool) -> Any:

@@ -55,9 +55,11 @@ class LoopNumbers:
 
     def begin(self, variables: Mapping[Path, Any]) -> None:
         if self._first is None:
-            self._first_ids = {path: id(one) for path, one in walk(variables, self._has_numbers)}
+            self._first_ids = {
+                path: id(value) for path, value in walk(variables, self._has_numbers)
+            }
         found = self._find(variables)
-        self._lists = {path: id(one) for path, one in found.items() if type(one) is list}
+        self._lists = {path: id(value) for path, value in found.items() if type(value) is list}
         self._begun = _plain(found)
         self._first = self._begun if self._first is None else self._first
 
@@ -92,7 +94,7 @@ class LoopNumbers:
     ) -> None:
         """Gives their first values to the numbers that the job, unlike this process, has left."""
         found, first = self._find(variables), self._first or {}
-        changed = [one[0] for one in entries]
+        changed = [entry[0] for entry in entries]
         for path, value in _plain(found).items():
             if path in first and repr(value) != repr(first[path]) and [*path] not in changed:
                 self._put(scopes, [*path], first[path], _form_of(found[path], is_first=True))
@@ -101,7 +103,7 @@ class LoopNumbers:
         """Returns whether an integer has changed since the first loop began."""
         counts = [item for item in (self._first or {}).items() if type(item[1]) is int]
         return any(
-            frames.value_at(holders, p) != one for holders in [scopes()] for p, one in counts
+            frames.value_at(holders, p) != count for holders in [scopes()] for p, count in counts
         )
 
     def _room(self, path: Path, series: Any, gains: tuple[int, int]) -> int:
@@ -114,11 +116,13 @@ class LoopNumbers:
         return length + gains[0] if is_begun and self._begun.get(path) == first else -1
 
     def _find(self, variables: Mapping[Path, Any]) -> dict[Path, Any]:
-        early = {p: one for p, one in variables.items() if p in self._first_ids or _is_number(one)}
+        early = {
+            p: value for p, value in variables.items() if p in self._first_ids or _is_number(value)
+        }
         return {
-            path: one
-            for path, one in walk(early, self._has_numbers)
-            if (_is_number(one) or _is_series(one)) and all(map(frames.is_literal, path[2:]))
+            path: value
+            for path, value in walk(early, self._has_numbers)
+            if (_is_number(value) or _is_series(value)) and all(map(frames.is_literal, path[2:]))
         }
 
     def _has_numbers(self, value: Any) -> bool:
@@ -141,7 +145,7 @@ class LoopNumbers:
         if isinstance(value, list):
             if _is_series(own):
                 own.clear()
-                own.extend(self._formed(one, form) for one in value)
+                own.extend(self._formed(item, form) for item in value)
         elif _can_fill(own) and form[2:] == [True]:
             own.fill_(value)
         elif holder is not frames.UNBOUND and (
@@ -202,11 +206,11 @@ def _form_of(value: Any, *, is_first: bool) -> list[Any]:
 def _plain(found: Mapping[Path, Any]) -> dict[Path, Any]:
     """Returns Python's numbers for all that can be read. It waits once for each accelerator."""
     lists = {
-        path: [*filter(_is_number, [*one])] if isinstance(one, list | deque) else [one]
-        for path, one in found.items()
+        path: [*filter(_is_number, [*value])] if isinstance(value, list | deque) else [value]
+        for path, value in found.items()
     }
     by_device, unread = defaultdict(list), set[int]()
-    for tensor in (x for one in lists.values() for x in one if type(x) is torch.Tensor):
+    for tensor in (x for series in lists.values() for x in series if type(x) is torch.Tensor):
         if (copy := try_sample(tensor, torch.float64)) is None:
             unread.add(id(tensor))
         else:
@@ -214,10 +218,13 @@ def _plain(found: Mapping[Path, Any]) -> dict[Path, Any]:
     read: dict[int, float] = {}
     for tensors, copies in (zip(*pairs, strict=True) for pairs in by_device.values()):
         pairs = zip(tensors, torch.cat(copies).tolist(), strict=True)
-        read |= {id(one): x if one.dtype.is_floating_point else int(x) for one, x in pairs}
-    lists = {path: one for path, one in lists.items() if unread.isdisjoint(map(id, one))}
+        read |= {id(tensor): x if tensor.dtype.is_floating_point else int(x) for tensor, x in pairs}
+    lists = {path: series for path, series in lists.items() if unread.isdisjoint(map(id, series))}
     for path, numbers in lists.items():
         lists[path] = [
             x.item() if isinstance(x, np.generic) else read.get(id(x), x) for x in numbers
         ]
-    return {p: one if isinstance(found[p], list | deque) else one[0] for p, one in lists.items()}
+    return {
+        p: series if isinstance(found[p], list | deque) else series[0]
+        for p, series in lists.items()
+    }

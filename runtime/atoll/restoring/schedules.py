@@ -34,10 +34,10 @@ def schedules_in(keep: Mapping[str, object]) -> list[LRScheduler]:
     # Accelerate wraps a schedule, and torchtitan holds several.
     parts = (getattr(obj, "scheduler", obj) for obj in keep.values())
     return [
-        one
+        schedule
         for obj in parts
-        for one in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
-        if counts_steps(one)
+        for schedule in ([obj] if isinstance(obj, LRScheduler) else getattr(obj, "schedulers", ()))
+        if counts_steps(schedule)
     ]
 
 
@@ -47,14 +47,14 @@ def schedules_of(optimizers: Collection[torch.optim.Optimizer]) -> list[LRSchedu
     schedules = instances_of(LRScheduler)
     ids = {*map(id, optimizers)}
     own = [obj for obj in schedules if id(getattr(obj, "optimizer", None)) in ids]
-    parts = [part for one in own for part in getattr(one, "_schedulers", ())]
-    return [one for one in own if one not in parts]
+    parts = [part for schedule in own for part in getattr(schedule, "_schedulers", ())]
+    return [schedule for schedule in own if schedule not in parts]
 
 
 def with_parts(schedule: Any) -> list[Any]:
     """Returns a schedule and all that it is composed of."""
     parts = getattr(schedule, "_schedulers", ())
-    return [schedule, *(one for part in parts for one in with_parts(part))]
+    return [schedule, *(nested for part in parts for nested in with_parts(part))]
 
 
 def count_of(schedule: Any) -> int:

@@ -164,7 +164,7 @@ class DataCalls:
         # If every epoch of `epochs` is one pass: the running one, and the run's last.
         self._epochs_pass = self._last_pass = 0
         self._cursor = Cursor(gather_of(session, session.shards), lambda: session.comeback.count)
-        compare = partial(self._compare_with_oldest, lambda one: one.streams, check_plans)
+        compare = partial(self._compare_with_oldest, lambda claim: claim.streams, check_plans)
         self._streams = StreamCalls(session, self._cursor, self._is_leaving, self._leave, compare)
         self._same = SameData(self._cursor.gather, self._content_of_oldest, variables_of)
         self._sites = SiteBatches(session)
@@ -234,7 +234,7 @@ class DataCalls:
                 if is_first and request.limits.counts_passes and earlier.lacks_epochs:
                     logger.warning(_EPOCHS_UNKNOWN)
                 number = script.begin(limits, counts_passes=is_pass)
-                named = {one.name: getattr(request, one.name) for one in fields(request)}
+                named = {field.name: getattr(request, field.name) for field in fields(request)}
                 named |= source.changes
                 spare = partial(spare_batches, named["dataset"], named, (limits.epochs or 1) - 1)
                 batches = (record.batch for record in batches)
@@ -415,7 +415,7 @@ class DataCalls:
             shuffle=steering.shuffle,
             is_leaving=self._is_leaving,
             leave=self._leave,
-            compare=partial(self._compare_with_oldest, lambda one: one.plan, check_plan),
+            compare=partial(self._compare_with_oldest, lambda claim: claim.plan, check_plan),
         )
         run = partial(
             self._iterate,
@@ -484,11 +484,11 @@ class DataCalls:
         for batch in batches:
             if turn != method.turn and (steering.divides or steering.is_trainers):
                 turn, ledger, view = method.turn, method.ledger, session.view
-                peers = [one.peer for one in ledger.ahead or ledger.shares if one.sizes]
+                peers = [share.peer for share in ledger.ahead or ledger.shares if share.sizes]
                 now = (ledger.division.plan, peers) if ledger.division else len(view.ids) > 1
                 is_whole = ledger.division is None or len(peers) == len(view.ids)
                 if is_whole and now not in (self._told, False) and not session.shard:
-                    self._told, names = now, {one.id: one.island for one in view.members}
+                    self._told, names = now, {member.id: member.island for member in view.members}
                     if view.ids[:1] == (session.peer_id,):
                         session.notice("batch", described(ledger, plan, steering.cut, names))
             yield batch

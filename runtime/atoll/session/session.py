@@ -594,7 +594,7 @@ class Session(Lifetime):
 
 
 def _one_size(batch_size: int | None, global_batch_size: int | None) -> int:
-    sizes = [one for one in (batch_size, global_batch_size) if one is not None]
+    sizes = [size for size in (batch_size, global_batch_size) if size is not None]
     if len(sizes) != 1:
         raise errors.MisuseError(
             "give session.batches either batch_size, for one process, or global_batch_size, for a "

@@ -136,7 +136,9 @@ def data_of(
     iterated_by = type(plain).__iter__.__qualname__.split(".")[0]
     is_plain = iterated_by in ("DataLoader", "StatefulDataLoader")
     if is_plain:
-        splits = any(getattr(one, "split_batches", 0) for one in (loader, plain.batch_sampler))
+        splits = any(
+            getattr(holder, "split_batches", 0) for holder in (loader, plain.batch_sampler)
+        )
         reading = Reading(
             part=part,
             counts_passes=counts_passes,
@@ -148,7 +150,9 @@ def data_of(
         with undisturbed(plain.dataset, variables_of):
             data = _taken_apart(plain, reading, most_batches, splits=splits)
     summaries = gathered(None if data is None else data.content)
-    is_own = None in summaries or any(contents.difference(one, summaries[0]) for one in summaries)
+    is_own = None in summaries or any(
+        contents.difference(summary, summaries[0]) for summary in summaries
+    )
     if data is not None and sources_of(data.dataset) and not (None in summaries or is_released):
         is_sharded = type(plain.dataset).__name__ == "IterableDatasetShard"
         if is_sharded and (is_own or not data.content):
@@ -177,7 +181,7 @@ def data_of(
 
 def whole_batches(stream: Shards, length: int = 0) -> TrainerData:
     """Describes a stream that gives each process its own batches, as `Batch` objects."""
-    arguments = {"batch_size": 1, "collate": lambda one: one[0].value, "data_parallel": WHOLE}
+    arguments = {"batch_size": 1, "collate": lambda rows: rows[0].value, "data_parallel": WHOLE}
     if isinstance(stream, SampledBatches):
         arguments["collate"], content = stream.collate, stream.content()
     else:
@@ -200,9 +204,11 @@ def gathered(value: Any) -> list[Any]:
 def note_tokenizer(model: torch.nn.Module, *owners: Any) -> None:
     """Has the first tokenizer that one of `owners` or its collator holds exported with the model,
     and compared among islands, unless the script has named its own files."""
-    holders = (one for owner in owners for one in (owner, getattr(owner, "collate_fn", None)))
+    holders = (holder for owner in owners for holder in (owner, getattr(owner, "collate_fn", None)))
     found = (getattr(holder, "tokenizer", None) for holder in holders)
-    tokenizer = next((one for one in found if hasattr(one, "save_pretrained")), None)
+    tokenizer = next(
+        (candidate for candidate in found if hasattr(candidate, "save_pretrained")), None
+    )
     if tokenizer is not None and not has_companions(model):
         export_with(model, tokenizer)
 
@@ -259,7 +265,7 @@ def _of_stream(
     options = {name: getattr(loader, name) for name in WORKER_OPTIONS if loader.num_workers}
     stream = stream_of(dataset, replace(reading, workers=loader.num_workers, options=options))
     sources, _ = sources_of(stream) or ((), ())
-    is_steady = not any(isinstance(one, Adapted) and one.obstacle for one in sources)
+    is_steady = not any(isinstance(source, Adapted) and source.obstacle for source in sources)
     content = content_of_stream(sources) if is_steady else ""
     length = len(dataset) if hasattr(dataset, "__len__") else 0
     data = TrainerData(dataset=stream, content=content, arguments=arguments, length=length)

@@ -95,8 +95,8 @@ class Stored:
     def advice(self, invocation: Invocation, move: Move | None = None) -> list[str]:
         """Returns the commands to export the result, if it is here, and to go on."""
         earlier = [
-            f"to export training {one.training}: {export_command(one.url)}-{one.training}"
-            for one in self.earlier
+            f"to export training {stored.training}: {export_command(stored.url)}-{stored.training}"
+            for stored in self.earlier
         ]
         url, standing = self.resume_url, self.standing
         is_unknown = standing.fate is Fate.UNKNOWN
@@ -138,17 +138,17 @@ def sum_up(
 
     `holders` names the islands that were there at the end. The job has gone on without the others.
     """
-    counted = [one for one in statuses if outcome.code or one.island in holders]
-    last = max(counted, key=lambda one: one.round, default=SaveStatus())
-    problems = (one.problem for one in counted if one.round == last.round)
+    counted = [status for status in statuses if outcome.code or status.island in holders]
+    last = max(counted, key=lambda status: status.round, default=SaveStatus())
+    problems = (status.problem for status in counted if status.round == last.round)
     problem = next(filter(None, problems), "")
     stored = Stored(
         newest=newest,
         last=last,
         problem=problem,
         standing=standing,
-        islands=max((one.islands for one in statuses), default=0),
-        own_islands=len({one.island for one in statuses}),
+        islands=max((status.islands for status in statuses), default=0),
+        own_islands=len({status.island for status in statuses}),
     )
     if stored.shortfall and not outcome.code:
         message = f"{outcome.message}; {stored.shortfall}"
@@ -191,9 +191,15 @@ def _last_good_round(newest: SaveStatus, began: int | None) -> int:
     """Returns the newest healthy checkpoint before the round in which a ruin `began`, or 0."""
     try:
         listed = [
-            one for one in reversed(catalog.survey(newest.url)) if one.is_sound or newest.is_split
+            checkpoint
+            for checkpoint in reversed(catalog.survey(newest.url))
+            if checkpoint.is_sound or newest.is_split
         ]
-        values = {one.key[0]: one.manifest.values for one in listed if one.manifest}
+        values = {
+            checkpoint.key[0]: checkpoint.manifest.values
+            for checkpoint in listed
+            if checkpoint.manifest
+        }
         return history.target(history.stored_rounds(values), None, False, began)
     except (OSError, AtollError):
         return 0

@@ -151,19 +151,30 @@ class CoordinatorNews:
                 self._feed(sv.OthersWorking())
         if status.verdict.stage == Stage.STOPPING and others < self._other_island_count:
             # Its event may come later, and these islands are not lost.
-            stopped = (one for one in status.departed if one.reason == pb.DEPARTURE_STOPPED)
-            last = min(stopped, key=lambda one: one.ago_s, default=pb.Departed())
+            stopped = (
+                departure
+                for departure in status.departed
+                if departure.reason == pb.DEPARTURE_STOPPED
+            )
+            last = min(stopped, key=lambda departure: departure.ago_s, default=pb.Departed())
             self._stopping.on_job_stopped(last.message)
         if others != self._other_island_count:
             self._other_island_count = others
             self._feed(sv.OthersPresent(count=others))
-        finished = {one.island for one in status.departed if one.reason == pb.DEPARTURE_FINISHED}
+        finished = {
+            departure.island
+            for departure in status.departed
+            if departure.reason == pb.DEPARTURE_FINISHED
+        }
         is_elsewhere = bool(finished) and finished.isdisjoint(local)
         if self._completion is not None:
             self._completion.cancel()
         is_earlier = 0 < status.training <= self._plan.trainings_before
         if status.verdict.stage == Stage.FINISHED and is_elsewhere and not is_earlier:
-            if any(one.island in finished and one.state == "running" for one in status.supervised):
+            if any(
+                island.island in finished and island.state == "running"
+                for island in status.supervised
+            ):
                 self._completion = self._loop.call_later(COMPLETE_S, self._feed, sv.JobComplete())
             else:
                 self._feed(sv.JobComplete())

@@ -61,7 +61,12 @@ class ExitReports:
         self._loop = asyncio.get_running_loop()
         self._start_s = self._loop.time()
         self.last_words = LastWords(
-            {one.label(n) for one in plan.islands if one.count > 1 for n in range(one.count)},
+            {
+                local.label(n)
+                for local in plan.islands
+                if local.count > 1
+                for n in range(local.count)
+            },
             announcer.display.line,
         )
         self.tasks: set[asyncio.Task[None]] = set()
@@ -115,7 +120,9 @@ class ExitReports:
 
     def _is_leaving(self, island: str) -> bool:
         """Returns whether an island was asked to leave, so that exit code 0 is no finish."""
-        has_said_so = any(one.is_leaving for one in self._saves.statuses if one.island == island)
+        has_said_so = any(
+            status.is_leaving for status in self._saves.statuses if status.island == island
+        )
         return has_said_so or island in self._history.draining or self._stopping.had_sigterm
 
     def _handle(self, ended: Exit, *, is_final: bool = False) -> None:
@@ -137,7 +144,9 @@ class ExitReports:
         running_s = self._loop.time() - self._start_s  # An earlier departure is another launcher's.
         departed = () if status is None else status.departed
         own = [
-            one.reason for one in departed if one.island == ended.island and one.ago_s < running_s
+            departure.reason
+            for departure in departed
+            if departure.island == ended.island and departure.ago_s < running_s
         ]
         drained = self._is_leaving(ended.island) if status is None else pb.DEPARTURE_DRAINED in own
         # Without the coordinator's answer, the island's own processes tell whether it has joined.

@@ -230,10 +230,10 @@ class Job:
         restart = self._restarts.restart
         return LogService(
             {
-                one.label(shard): LogFile(island=island.name, path=self._plan.log(one, shard))
+                local.label(shard): LogFile(island=island.name, path=self._plan.log(local, shard))
                 for island in self._plan.islands
-                for one in (island, *island.workers)
-                for shard in range(one.count)
+                for local in (island, *island.workers)
+                for shard in range(local.count)
             },
             observer,
             news=self._build_report,

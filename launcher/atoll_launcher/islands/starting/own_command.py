@@ -126,8 +126,8 @@ class OwnCommand:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         if not self._has_succeeded:  # It would go on when its links close.
-            words = {one: process_table.words_of(one) for one in self._processes()}
-            clients = [one for one in words if elsewhere.refusal_of(words[one], "")]
+            words = {process: process_table.words_of(process) for process in self._processes()}
+            clients = [process for process in words if elsewhere.refusal_of(words[process], "")]
             process_table.kill([*words], asked=clients)
         self._process.wait()
         self._stack.close()

@@ -16,7 +16,7 @@ from atoll_launcher.islands.starting.own_command import OwnCommand, options_of
 from atoll_launcher.settings import AllSettings, RunSettings
 from atoll_launcher.trust.access import Access
 
-_PATHS = ("ATOLL_CHECKPOINT_URL", *(f"ATOLL_TLS_{one}" for one in ("DIR", "CERT", "KEY", "CA")))
+_PATHS = ("ATOLL_CHECKPOINT_URL", *(f"ATOLL_TLS_{part}" for part in ("DIR", "CERT", "KEY", "CA")))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

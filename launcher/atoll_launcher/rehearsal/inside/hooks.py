@@ -107,8 +107,10 @@ def _confine_settings(recorder: Recorder) -> None:
     ) -> Any:
         recorder.write("session")
         env = os.environ if env is None else env
-        own = {key: one for key, one in overrides.items() if is_kept(config.PREFIX + key.upper())}
-        return original(own, given | {name: one for name, one in env.items() if is_kept(name)})
+        own = {
+            key: value for key, value in overrides.items() if is_kept(config.PREFIX + key.upper())
+        }
+        return original(own, given | {name: value for name, value in env.items() if is_kept(name)})
 
     around(config, "session_settings", settings)
 

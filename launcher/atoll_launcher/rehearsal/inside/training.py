@@ -42,8 +42,8 @@ class Training:
         )
         self.number: int = self._session.training.number
         self._trained = {k: v for k, v in parameters_of(self._model).items() if v.requires_grad}
-        devices = (local_of(one).device for one in self._trained.values())
-        self._device = next((one for one in devices if one.type == "cuda"), None)
+        devices = (local_of(tensor).device for tensor in self._trained.values())
+        self._device = next((device for device in devices if device.type == "cuda"), None)
         watched = [*self._trained][:: max(1, len(self._trained) // _WATCHED)]
         self._first = _samples({name: self._trained[name] for name in watched})
         self._tokens = self._samples = self._device_peak = 0
@@ -68,9 +68,13 @@ class Training:
     def describe(self) -> dict[str, Any]:
         """Returns the method, the model's size and shape, and its accelerator."""
         modules = list(self._model.modules())
-        stacks = [one for one in modules if isinstance(one, torch.nn.ModuleList) and len(one)]
+        stacks = [
+            layer for layer in modules if isinstance(layer, torch.nn.ModuleList) and len(layer)
+        ]
         layers = max(stacks, key=self._size, default=torch.nn.ModuleList())
-        embeddings = [one.num_embeddings for one in modules if isinstance(one, torch.nn.Embedding)]
+        embeddings = [
+            layer.num_embeddings for layer in modules if isinstance(layer, torch.nn.Embedding)
+        ]
         device = self._device and torch.cuda.get_device_properties(self._device)
         return {
             "method": "replicas" if self._is_replica else type(self.method).__name__,
@@ -135,17 +139,21 @@ class Training:
         """Returns what an export of the job's last round must hold."""
         is_replica = self._is_replica
         shared = self._trained if is_replica else self.method.named_outer_parameters()
-        shared = {name: one for name, one in shared.items() if not name.startswith(OUTSIDE)}
+        shared = {name: tensor for name, tensor in shared.items() if not name.startswith(OUTSIDE)}
         return {
             "round": self._engine.round,
             "url": self._session.settings.checkpoint_url,
             "is_identical": is_replica or self.method.consistency == "identical",
-            "sums": {plain_name(name): bit_sum(local_of(one)) for name, one in shared.items()},
+            "sums": {
+                plain_name(name): bit_sum(local_of(tensor)) for name, tensor in shared.items()
+            },
         }
 
     def _size(self, module: torch.nn.Module) -> int:
         hidden = weights_of(self._model).hidden()
-        return sum(whole_numel(hidden.get(id(one), one)) for one in module.parameters())
+        return sum(
+            whole_numel(hidden.get(id(parameter), parameter)) for parameter in module.parameters()
+        )
 
 
 def bit_sum(tensor: torch.Tensor) -> tuple[int, int]:
@@ -158,8 +166,8 @@ def bit_sum(tensor: torch.Tensor) -> tuple[int, int]:
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    readable = {name: one for name, one in tensors.items() if _is_readable(local_of(one))}
-    return {name: sample_of(one).cpu().double() for name, one in readable.items()}
+    readable = {name: tensor for name, tensor in tensors.items() if _is_readable(local_of(tensor))}
+    return {name: sample_of(tensor).cpu().double() for name, tensor in readable.items()}
 
 
 def _is_readable(local: torch.Tensor) -> bool:

@@ -112,7 +112,9 @@ def target(stored: StoredRounds, to: int | None, skips: bool, rise: int | None =
     if skips and not stored.can_skip_data:
         raise MisuseError("--skip-data needs a job that reads its data through session.batches")
     if to is None:
-        healthy = [one for one in stored.healthy if rise is None or one < rise - LAG_ROUNDS]
+        healthy = [
+            round_ for round_ in stored.healthy if rise is None or round_ < rise - LAG_ROUNDS
+        ]
         if not healthy:
             raise MisuseError(f"no checkpoint is known to be healthy; give --to one of: {known}")
         return healthy[-1]
@@ -128,7 +130,7 @@ def values_of(
     `DivergenceDetector.saved`."""
     learning = learning or {}
     since = [learning["ruin"][0]] if "ruin" in learning else []
-    if not (points := [one for one in points if one.round >= learning.get("loss_from", 0)]):
+    if not (points := [point for point in points if point.round >= learning.get("loss_from", 0)]):
         return {RISE: since[0]} if since else {}
     values = {LOSS: points[-1].loss, LOSSES: " ".join(f"{p.round}:{p.loss:.5g}" for p in points)}
     rise = rise_of(points, learning.get("may_rise", 0))

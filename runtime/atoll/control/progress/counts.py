@@ -62,11 +62,15 @@ def with_round(counts: Counts, round_: int, reported: Sequence[Counted]) -> Coun
     if not reported:
         return counts
     sums = {**reported[0].before, **counts.sums}
-    for name, value in (pair for one in reported for pair in one.added.items()):
+    for name, value in (pair for counted in reported for pair in counted.added.items()):
         sums[name] = sums.get(name, 0) + value
-    bins = zip_longest(*(one.losses for one in reported), fillvalue=(0, 0))
-    means = [sum(w * loss for w, loss in one) / (sum(w for w, _ in one) or 1) for one in bins]
-    kept = {at: one for at, one in counts.losses.items() if round_ - _ROUNDS_KEPT < at < round_}
+    bins = zip_longest(*(counted.losses for counted in reported), fillvalue=(0, 0))
+    means = [
+        sum(w * loss for w, loss in losses) / (sum(w for w, _ in losses) or 1) for losses in bins
+    ]
+    kept = {
+        at: losses for at, losses in counts.losses.items() if round_ - _ROUNDS_KEPT < at < round_
+    }
     since = max(counts.since, *(report.since for report in reported))
     known = counts.tallies if since == counts.since else {}
     new = combined(report.tallies for report in reported if report.since == since)

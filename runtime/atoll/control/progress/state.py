@@ -100,7 +100,7 @@ def counted(progress_state: ProgressState, reports: Sequence[RoundReport]) -> Pr
         sum(report.work.samples for report in reports),
         sum(report.work.tokens for report in reports),
     )
-    asked = {name: value for one in reversed(reports) for name, value in one.changes.items()}
+    asked = {name: value for report in reversed(reports) for name, value in report.changes.items()}
     return replace(
         progress_state,
         done=progress_state.done + work,
@@ -146,7 +146,8 @@ def to_json(progress_state: ProgressState) -> dict[str, Any]:
         "goal": [*progress_state.goal],
         "pinned": progress_state.pinned,
         "plans": [
-            [one.round, one.changed, one.reach and [*one.reach]] for one in progress_state.plans
+            [plan.round, plan.changed, plan.reach and [*plan.reach]]
+            for plan in progress_state.plans
         ],
         "memory": progress_state.memory,
         "log": [asdict(order) for order in progress_state.log],

@@ -36,7 +36,7 @@ _DRAWN = "the job reads each file of this pipeline once in a pass, and does not 
 def is_known(data: Any) -> bool:
     """Returns whether `data` is a pipeline that is read by the library's own code."""
     methods = (getattr(type(data), name, None) for name in ("__iter__", "iterator", "iterator1"))
-    return all(getattr(one, "__module__", "") == "webdataset.pipeline" for one in methods)
+    return all(getattr(method, "__module__", "") == "webdataset.pipeline" for method in methods)
 
 
 def shards_of(data: Any, reading: Reading) -> Adapted:
@@ -44,7 +44,9 @@ def shards_of(data: Any, reading: Reading) -> Adapted:
 
     def whole(why: str = "this pipeline gives each process other files") -> Adapted:
         owner = [
-            one for one in data.pipeline if _kind_of(one) not in ("detshuffle", "ResampledShards")
+            stage
+            for stage in data.pipeline
+            if _kind_of(stage) not in ("detshuffle", "ResampledShards")
         ]
         rows = partial(_seeded, data, remembers=why == REMEMBERS)
         return as_one_shard(rows, owner, reading, "WebDataset", why)
@@ -91,7 +93,7 @@ def _divided(data: Any, reading: Reading) -> Adapted:
     def rows(number: int, epoch: int) -> Iterable[Any]:
         return _through(data, [{"url": urls[number]}], kept)
 
-    filters = [one for one in kept if _kind_of(one) == "_select"]
+    filters = [stage for stage in kept if _kind_of(stage) == "_select"]
     stream = by_files(rows, len(urls), kept, reading, buffer, lanes=MIXED, filters=filters)
     with unchanged(kept, reading):
         _check(data, urls[0], kept)
@@ -114,10 +116,12 @@ def _through(data: Any, items: list[object], stages: Iterable[object]) -> Iterat
 def _check(data: object, url: str, kept: list[object]) -> None:
     """Passes the first samples through the script's later stages at once, and through the `kept`
     ones as two files. Raises Undividable if the rows differ."""
-    ends = max((at for at, one in enumerate(kept) if _kind_of(one) in _GROUPS), default=len(kept))
+    ends = max(
+        (at for at, stage in enumerate(kept) if _kind_of(stage) in _GROUPS), default=len(kept)
+    )
     stages = _seeded(data, 0, remembers=False).pipeline
-    later = [*itertools.dropwhile(lambda one: _kind_of(one) not in _GROUPS, stages)][1:]
-    later = [one for one in later if _kind_of(one) not in _DIVIDES | _CHECKS]
+    later = [*itertools.dropwhile(lambda stage: _kind_of(stage) not in _GROUPS, stages)][1:]
+    later = [stage for stage in later if _kind_of(stage) not in _DIVIDES | _CHECKS]
     first: list[object] = []
     with contextlib.suppress(Exception):  # The file's reader reports the error.
         first += itertools.islice(_through(data, [{"url": url}], kept[: ends + 1]), _CHECKED)

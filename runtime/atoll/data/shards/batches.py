@@ -81,7 +81,7 @@ class StreamSource(DataSource):
 
     def agree(self) -> AgreedShare:
         words = self.cursor.gather(Topic.SHARE, self.method.stream.epoch << 1 | self.is_leaving())
-        return AgreedShare(spans=(), epoch=words[0] >> 1, leaving=any(one & 1 for one in words))
+        return AgreedShare(spans=(), epoch=words[0] >> 1, leaving=any(word & 1 for word in words))
 
     def open(self) -> None:
         """Opens the method's ledgers on this stream, or checks it against already open ledgers.
@@ -95,7 +95,9 @@ class StreamSource(DataSource):
                 "this job began with a map-style data set and cannot continue with a stream; keep "
                 "the data set, or start a new job"
             )
-        job_plans = tuple(one.plan for one in method.stream.sources if one.plan is not None)
+        job_plans = tuple(
+            source.plan for source in method.stream.sources if source.plan is not None
+        )
         is_at_start = all(map(ledgers.at_start, method.stream.sources))
         if len(mine) == len(job_plans) and all(map(_may_replace, mine, job_plans)):
             for own, stored in zip(mine, job_plans, strict=True):

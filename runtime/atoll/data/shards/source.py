@@ -66,7 +66,7 @@ def stream_of(data: Any, reading: Reading) -> Shards | ShardMixture:
     if isinstance(data, ShardMixture):
         kept = ("is_released", "variables_of", "is_of_script")
         alone = Reading(**{name: getattr(reading, name) for name in kept})
-        return ShardMixture([stream_of(one, alone) for one in data._given], data.weights)
+        return ShardMixture([stream_of(given, alone) for given in data._given], data.weights)
     if isinstance(data, Shards):
         return data
     if reading.is_released:

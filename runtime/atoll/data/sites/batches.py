@@ -221,7 +221,7 @@ class SiteBatches:
         site, reader = rosters.site_of(roster, claim, peer), roster.reader(peer)
         is_known = reader is not None and reader.site == site
         is_known &= reader is not None and reader.plan == replace(claim.plan, seed=reader.plan.seed)
-        shares = [one for one in (*ledger.shares, *ledger.ahead) if one.spans == method.share]
+        shares = [share for share in (*ledger.shares, *ledger.ahead) if share.spans == method.share]
         is_ahead = method.running > method.round
         if not is_known or ledgers.is_skipped(ledger):
             trains = False

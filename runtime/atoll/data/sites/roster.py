@@ -100,12 +100,12 @@ class Roster:
 
     def positions_of(self, site: int) -> tuple[int, int]:
         """Returns the ledger's positions [begin, end) that stand for a map-style data set."""
-        begin = sum(one.data.plan.samples for one in self.sites[:site])
+        begin = sum(before.data.plan.samples for before in self.sites[:site])
         return begin, begin + self.sites[site].data.plan.samples
 
     def sources_of(self, site: int) -> slice:
         """Returns which of the stream's ledgers are a site's."""
-        begin = sum(len(one.data.streams) for one in self.sites[:site])
+        begin = sum(len(before.data.streams) for before in self.sites[:site])
         return slice(begin, begin + len(self.sites[site].data.streams))
 
 
@@ -116,7 +116,9 @@ def difference(mine: Claim, theirs: Claim) -> str:
     if mine.plan.fingerprint != theirs.plan.fingerprint:
         return "its fingerprint differs"
     for name in ("shards", "fingerprint", "weight", "processes"):
-        own, other = ([getattr(one, name) for one in claim.streams] for claim in (mine, theirs))
+        own, other = (
+            [getattr(stream, name) for stream in claim.streams] for claim in (mine, theirs)
+        )
         if own != other:
             return f"its sources have {name} = {own}, not {other}"
     field = contents.difference(mine.content, theirs.content)
@@ -204,8 +206,8 @@ def restarted(roster: Roster) -> Roster:
 
 def to_json(roster: Roster) -> dict[str, Any]:
     """Encodes a roster as a JSON value."""
-    readers = [[one.peer.hex(), one.site, one.plan.to_json()] for one in roster.readers]
-    sites = [{"data": claim_to_json(one.data), "counts": one.counts} for one in roster.sites]
+    readers = [[reader.peer.hex(), reader.site, reader.plan.to_json()] for reader in roster.readers]
+    sites = [{"data": claim_to_json(site.data), "counts": site.counts} for site in roster.sites]
     fields = asdict(replace(roster, sites=(), readers=()))
     if roster.first_epoch is None:
         del fields["first_epoch"]
@@ -228,5 +230,5 @@ def claim_to_json(claim: Claim) -> dict[str, Any]:
 
 def claim_from_json(value: Mapping[str, Any]) -> Claim:
     """Decodes a claim. Raises KeyError or TypeError."""
-    streams = tuple(ShardPlan(**one) for one in value["streams"])
+    streams = tuple(ShardPlan(**plan) for plan in value["streams"])
     return Claim(**{**value, "plan": Plan(**value["plan"]), "streams": streams})

@@ -75,7 +75,9 @@ class LoopSource:
     def serves(self, given: LoopData, reading: Reading) -> bool:
         """Returns whether a later call reads the same data in the same way, and then follows it."""
         own, has_sampler = self._given, self._sampler is not None or self._batches is not None
-        sizes = [(one.batch_size, one.drop_last, one.num_workers) for one in (own, given)]
+        sizes = [
+            (loader.batch_size, loader.drop_last, loader.num_workers) for loader in (own, given)
+        ]
         is_same = (
             own.dataset is given.dataset
             and all(own.loader.get(name) is given.loader.get(name) for name in _SAMPLERS)
@@ -109,8 +111,8 @@ class LoopSource:
         if (self._sampler is None) == (self._batches is None):
             return {"dataset": data}  # `Loader` refuses both.
         sampler, batches = (
-            for_one_process(one, part) if part.count > 1 else one
-            for one in (self._sampler, self._batches)
+            for_one_process(sampler, part) if part.count > 1 else sampler
+            for sampler in (self._sampler, self._batches)
         )
         return sampled(
             data,
@@ -167,12 +169,12 @@ class LoopSource:
 def announce(data: Any, *, is_strict: bool, is_quiet: bool) -> None:
     """Says what a stream's division costs or changes. If `is_strict`, raises MisuseError for one
     that cannot be divided."""
-    for one in data.sources if isinstance(data, ShardMixture) else (data,):
-        if not isinstance(one, Adapted):
+    for source in data.sources if isinstance(data, ShardMixture) else (data,):
+        if not isinstance(source, Adapted):
             continue
-        if one.obstacle and is_strict:
-            raise errors.MisuseError(f"islands cannot divide this data: {one.obstacle}")
-        if one.obstacle and not is_quiet:
-            logger.warning("samples may be used twice or never, because %s", one.obstacle)
-        elif one.notice and not is_quiet:
-            once(one.notice)
+        if source.obstacle and is_strict:
+            raise errors.MisuseError(f"islands cannot divide this data: {source.obstacle}")
+        if source.obstacle and not is_quiet:
+            logger.warning("samples may be used twice or never, because %s", source.obstacle)
+        elif source.notice and not is_quiet:
+            once(source.notice)

@@ -47,15 +47,17 @@ class Memory:
             return _is_scripts(one) and (is_own or any(one is root for root in owner))
 
         found = reachable(owner, reading.variables_of)
-        self._generators = [(one, Saved([one])) for one in found if is_seedable(one)]
+        self._generators = [
+            (generator, Saved([generator])) for generator in found if is_seedable(generator)
+        ]
         self._slots: list[Variable] = []
-        for one in reachable(owner, reading.variables_of, enters):
-            if isinstance(one, types.FunctionType):
-                self._slots += reading.variables_of(one)
-            elif isinstance(one, list | set | dict | deque) and len(one) <= _MAX_COPIED:
-                self._slots.append((partial(_copy_of, one), partial(_fill, one)))
-            elif not isinstance(one, (type, types.ModuleType, *KINDS)):
-                own = getattr(one, "__dict__", {})
+        for value in reachable(owner, reading.variables_of, enters):
+            if isinstance(value, types.FunctionType):
+                self._slots += reading.variables_of(value)
+            elif isinstance(value, list | set | dict | deque) and len(value) <= _MAX_COPIED:
+                self._slots.append((partial(_copy_of, value), partial(_fill, value)))
+            elif not isinstance(value, (type, types.ModuleType, *KINDS)):
+                own = getattr(value, "__dict__", {})
                 self._slots += [(partial(own.get, n), partial(own.__setitem__, n)) for n in own]
         self._slots = [*map(_by_value, self._slots)]
         self.first = self.saved()
@@ -64,7 +66,9 @@ class Memory:
         return bool(self._slots or self._generators)
 
     def saved(self) -> Any:
-        return [Saved([one]) for one, _ in self._generators], [get() for get, _ in self._slots]
+        return [Saved([generator]) for generator, _ in self._generators], [
+            get() for get, _ in self._slots
+        ]
 
     def restore(self, saved: Any) -> None:
         for state in saved[0]:
@@ -76,7 +80,9 @@ class Memory:
         """Forgets all that reading has not changed, which is the script's to change."""
         changed = [(self._slots[at], self.first[1][at]) for at in sorted(self.changed())]
         self._slots = [slot for slot, _ in changed]
-        self._generators = [(one, state) for one, state in self._generators if state.have_drawn]
+        self._generators = [
+            (generator, state) for generator, state in self._generators if state.have_drawn
+        ]
         self.first = [state for _, state in self._generators], [value for _, value in changed]
 
     def changed(self) -> set[int]:
@@ -100,10 +106,10 @@ class Memory:
     def draw_for(self, epoch: int) -> None:
         """Gives the generators their first states or, for a later pass, seeds that follow from
         those. An island that joins then need not read the passes before."""
-        for one, state in self._generators:
+        for generator, state in self._generators:
             state.restore()
             if epoch:
-                seed_generator(one, zlib.crc32(f"{epoch} {state_of(one)}".encode()))
+                seed_generator(generator, zlib.crc32(f"{epoch} {state_of(generator)}".encode()))
 
 
 @contextlib.contextmanager
@@ -175,13 +181,13 @@ def steadiness_of(
             memory.keep_changed()  # A count of passes may change only when the second begins.
         found: Memory | State | None = None
         # A rare augmentation would otherwise pass for the effect of an empty memory.
-        ways: list[Memory | State] = [one for one in (state, memory) if one]
-        for one in ways:
+        ways: list[Memory | State] = [way for way in (state, memory) if way]
+        for way in ways:
             if first != second:
-                one.restore(one.first)
+                way.restore(way.first)
                 again = summaries_of(read())
                 if len(_common(first, again)) > len(_common(first, second)):
-                    found, second = one, again
+                    found, second = way, again
         if found is None and state is None and memory.has_drawn:
             found = memory  # Its draws may show only in later samples.
         if back := found or state:
@@ -194,12 +200,13 @@ def steadiness_of(
         fields=with_rows(fields, samples),
         draws=draws,
         memory=found,
-        keeps_order=first == second or any(backwards[name] != one for name, one in fields.items()),
+        keeps_order=first == second
+        or any(backwards[name] != value for name, value in fields.items()),
     )
 
 
 def _common(first: Mapping[str, Summary], second: Mapping[str, Summary]) -> dict[str, Summary]:
-    return {name: one for name, one in first.items() if second.get(name) == one}
+    return {name: value for name, value in first.items() if second.get(name) == value}
 
 
 def _is_scripts(one: Any) -> bool:
@@ -238,14 +245,18 @@ def _fill(holder: Any, saved: _Copy) -> None:
 def _differ(now: Any, before: Any) -> bool:
     if not isinstance(now, _Copy):
         return now is not before
-    items = (one.values() if isinstance(one, dict) else one for one in (now.items, before.items))
+    items = (
+        items.values() if isinstance(items, dict) else items for items in (now.items, before.items)
+    )
     return len(now.items) != len(before.items) or any(map(operator.is_not, *items))
 
 
 def _hastened(now: Any, before: Any) -> Any:
     match now:
         case _Copy(dict() as items):
-            return _Copy({k: _hastened(one, before.items.get(k, 0)) for k, one in items.items()})
+            return _Copy(
+                {k: _hastened(value, before.items.get(k, 0)) for k, value in items.items()}
+            )
         case _Copy(items) if len(items) == len(before.items):
             return _Copy([*map(_hastened, items, before.items)])
     is_counted = type(now) is type(before) is int and now != before

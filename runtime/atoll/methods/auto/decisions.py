@@ -38,8 +38,8 @@ class Record:
     def at(cls, path: Path) -> Record:
         """Reads a file of decisions, or all of a folder's. Raises MisuseError."""
         found = read(path)
-        marks = [one.pop(DRAWS_APART, False) for one in found.values()]
-        cuts = [one.pop(FRAGMENTS, None) for one in found.values()]
+        marks = [settings.pop(DRAWS_APART, False) for settings in found.values()]
+        cuts = [settings.pop(FRAGMENTS, None) for settings in found.values()]
         rules = take_rules(found)
         return cls(settings=found, rules=rules, draws_apart=any(marks), fragments=cuts[0])
 
@@ -69,7 +69,7 @@ def append(
         marks: dict[str, Any] = {**apart, "rules": rules} if rules > 1 else apart
         marks |= {FRAGMENTS: fragments} if fragments else {}
         text = "".join(
-            json.dumps({"round": one.round, **one.changed, **marks}) + "\n" for one in plans
+            json.dumps({"round": plan.round, **plan.changed, **marks}) + "\n" for plan in plans
         )
         rotation.append(folder / f"decisions-{quote(island, safe='')}.jsonl", text.encode())
     except OSError as error:

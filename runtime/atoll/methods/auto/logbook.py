@@ -54,7 +54,7 @@ class Logbook:
     def after_step(self) -> None:
         """Records the rounds that have been planned since the last call."""
         session, progress_state = self._rounds.session, self._rounds.controller.progress_state
-        new = [one for one in progress_state.plans if one.round > self._recorded]
+        new = [plan for plan in progress_state.plans if plan.round > self._recorded]
         if session.shard == 0 and new:
             self._recorded = new[-1].round
             if session.settings.log_dir is not None:

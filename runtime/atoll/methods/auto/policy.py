@@ -268,19 +268,23 @@ def _remembered(
         return [*recent, value][-HISTORY:] if value else [*recent]
 
     # The island that came last has waited for no other.
-    exchange_s = min((one.exchange_s for one in timings if one.exchange_s), default=0)
-    cosines = [one.agreement for one in timings if one.agreement]
+    exchange_s = min((timing.exchange_s for timing in timings if timing.exchange_s), default=0)
+    cosines = [timing.agreement for timing in timings if timing.agreement]
     steps = memory.get("steps", {})
-    copy = max((one.copy_s / one.step_s for one in timings if one.step_s), default=0)
+    copy = max((timing.copy_s / timing.step_s for timing in timings if timing.step_s), default=0)
     fair = {  # The time of a step with an equal part of a divided batch.
-        one.island: added(memory.get("fair steps", {}).get(one.island, ()), _fair_step_s(one))
-        for one in timings
+        timing.island: added(
+            memory.get("fair steps", {}).get(timing.island, ()), _fair_step_s(timing)
+        )
+        for timing in timings
     }
     return {
         **{name: value for name, value in memory.items() if name != "copies" or not timings},
-        **({"fair steps": fair} if any(one.load for one in timings) else {}),
+        **({"fair steps": fair} if any(timing.load for timing in timings) else {}),
         **({"copies": added(memory.get("copies", ()), copy)} if copy else {}),
-        "steps": {one.island: added(steps.get(one.island, ()), one.step_s) for one in timings},
+        "steps": {
+            timing.island: added(steps.get(timing.island, ()), timing.step_s) for timing in timings
+        },
         "exchanges": added(memory.get("exchanges", ()), exchange_s and [exchange_s, bits]),
         "own": added(memory.get("own", ()), max((timing.own_s for timing in timings), default=0)),
         "agreement": added(memory.get("agreement", ()), cosines and median_low(cosines)),
@@ -294,8 +298,8 @@ def _fair_step_s(timing: Timing) -> float:
 def _other_costs(memory: Mapping[str, Any], reports: Sequence[RoundReport]) -> dict[str, float]:
     """Adds up the most that an island has sent to joiners in each round, and the steps that the
     mean island has taken fewer than the fastest."""
-    served = max((one.timing.served_bytes for one in reports if one.timing), default=0)
-    steps = [one.work.steps for one in reports if one.work.steps] or [0]
+    served = max((report.timing.served_bytes for report in reports if report.timing), default=0)
+    steps = [report.work.steps for report in reports if report.work.steps] or [0]
     return {
         "served": memory.get("served", 0) + served,
         "skipped": memory.get("skipped", 0) + max(steps) - sum(steps) / len(steps),
@@ -307,8 +311,10 @@ def _replay_s(timings: Sequence[Timing]) -> float:
 
     One that serves it but has no rate yet counts like the mean of the others.
     """
-    rates = [1 / one.replay_s for one in timings if one.replay_s]
-    serving = sum(bool(one.replay_s or one.served_bytes >= SMALLEST_PART) for one in timings)
+    rates = [1 / timing.replay_s for timing in timings if timing.replay_s]
+    serving = sum(
+        bool(timing.replay_s or timing.served_bytes >= SMALLEST_PART) for timing in timings
+    )
     return len(rates) / (serving * math.fsum(rates)) if rates else 0.0
 
 

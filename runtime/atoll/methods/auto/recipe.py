@@ -163,8 +163,8 @@ def counts_as_fine_tune(parameters: float, trained: float, tokens: float) -> boo
 def choose(now: Situation, given: Settings) -> dict[str, Any]:
     """Returns the settings of a round, apart from its codec. They suit those that are `given`."""
     steps, usual = (
-        given.get("sync_every") or round_steps(one, may_overlap=given.get("delay_steps") != 0)
-        for one in (now, replace(now, replay_steps=0.0))
+        given.get("sync_every") or round_steps(situation, may_overlap=given.get("delay_steps") != 0)
+        for situation in (now, replace(now, replay_steps=0.0))
     )
     lost = now.steady_gain or steady_gain(0.0, now.islands, steps)
     fixed_gain = given.get("inner_gain", None if now.is_known else 1)
@@ -371,6 +371,6 @@ def steady_gain(agreement: float, islands: int, steps: int, before: float | None
     common = min(1.0, max(0.0, (islands * agreement * abs(agreement) - 1) / max(1, islands - 1)))
     common /= steps - (steps - 1) * common
     measured = min(GAINS[-1], math.sqrt(islands / (1 + (islands - 1) * common)))
-    nearest = min(GAINS, key=lambda one: abs(one - measured))
+    nearest = min(GAINS, key=lambda gain: abs(gain - measured))
     is_close = before is not None and abs(measured - before) < _STICKY * abs(nearest - before)
     return before if before and is_close else nearest

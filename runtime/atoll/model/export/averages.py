@@ -53,7 +53,7 @@ def _kept(checkpoint: Checkpoint) -> Iterator[tuple[str, str, list[Saved]]]:
     only they are sure to have large objects."""
     for _, own in sorted(checkpoint.own.items(), key=lambda item: (-len(item[1]), item[0])):
         try:
-            parts = [StoredPart(one.storage, entry_of(one.storage, one.name)) for one in own]
+            parts = [StoredPart(part.storage, entry_of(part.storage, part.name)) for part in own]
         except (CheckpointError, Damaged, OSError):
             continue
         island = parts[0].manifest.values["island"]

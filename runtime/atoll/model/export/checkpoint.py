@@ -192,18 +192,18 @@ class _Draft:
 
     def write_averages(self) -> tuple[str, ...]:
         written, round_ = [], self._trained.round
-        for one in self._trained.averages:
+        for average in self._trained.averages:
             try:
-                tensors = one.read()
+                tensors = average.read()
             except CheckpointError as error:
-                self.warnings.append(f"{one.name} of keep= is not exported: {error}")
+                self.warnings.append(f"{average.name} of keep= is not exported: {error}")
                 continue
-            (path := self.folder / one.path).parent.mkdir(exist_ok=True)
+            (path := self.folder / average.path).parent.mkdir(exist_ok=True)
             with path.open("wb") as file:
-                file.writelines(chunks_of(tensors, island=one.island, round=str(round_)))
+                file.writelines(chunks_of(tensors, island=average.island, round=str(round_)))
             written.append(
-                f"{one.path}: {one.name} of keep=, as {one.island} had it after round {round_}; "
-                "the model itself has the shared parameters"
+                f"{average.path}: {average.name} of keep=, as {average.island} had it after "
+                f"round {round_}; the model itself has the shared parameters"
             )
         return tuple(written)
 

@@ -89,7 +89,9 @@ class Description:
             inner
             for name, parameter in parameters_of(model).items()
             if parameter.requires_grad and not name.startswith(OUTSIDE)
-            for inner in ([one.name for one in segments[name]] if name in segments else [name])
+            for inner in (
+                [segment.name for segment in segments[name]] if name in segments else [name]
+            )
         ]
         unused = replaced_in(model)  # They may differ between islands, and no export needs them.
         if frozen := {name: digest for name, digest in frozen.items() if name not in unused}:
@@ -156,7 +158,7 @@ class Description:
         from atoll.model.libraries import sentence_transformers
 
         first, problem = f"{next(iter(pipeline._modules))}.", "its first module is no Transformer"
-        inner = [(path, one) for path, one in modules_of(pipeline) if _is_pretrained(one)]
+        inner = [(path, module) for path, module in modules_of(pipeline) if _is_pretrained(module)]
         if inner and inner[0][0].startswith(first) and getattr(pipeline[0], "save_in_root", True):
             self._describe_pretrained(prefix + inner[0][0], inner[0][1])
             try:

@@ -119,8 +119,10 @@ class Fragment:
         another fragment. Raises TensorError for parameters on different devices."""
         self._entries = tuple(entries)
         own = [entry.parameter for entry in entries]
-        self._has_strips = any(isinstance(one, Strip) for one in own)
-        self._parameters_read = [one.parameter if isinstance(one, Strip) else one for one in own]
+        self._has_strips = any(isinstance(part, Strip) for part in own)
+        self._parameters_read = [
+            part.parameter if isinstance(part, Strip) else part for part in own
+        ]
         self._parts: list[tuple[str, tuple[int, ...], slice]] = []
         end = 0
         for entry, local in zip(entries, self._locals(), strict=True):
@@ -194,10 +196,10 @@ class Fragment:
         in use, or must go `to_host`, it is copied into a vector from `allocate`."""
         locals_, copy = self._locals(), None
         precisions = [x.dtype if self._remainders is None else torch.float32 for x in locals_]
-        remainders = [one.contiguous() for one in self._remainders or ()]
+        remainders = [remainder.contiguous() for remainder in self._remainders or ()]
         if to_host and not self.on_host:
             self._copy.to_host(self._views, locals_, copy := allocate(self.numel))()
-            locals_, remainders = self._views(copy), [one.cpu() for one in remainders]
+            locals_, remainders = self._views(copy), [remainder.cpu() for remainder in remainders]
         elif locals_ and (may_change or not all(local.is_contiguous() for local in locals_)):
             torch._foreach_copy_(views := self._views(copy := allocate(self.numel)), locals_)
             locals_ = views

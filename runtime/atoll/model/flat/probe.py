@@ -27,7 +27,9 @@ def why_no_kernels(device: torch.device) -> str:
         found = _exchange(device)
     except Exception as error:  # noqa: BLE001 - Triton's failures have no common type
         return f"{type(error).__name__}: {error}".splitlines()[0]
-    wrong = (name for name, one in _exchange(torch.device("cpu")).items() if one != found[name])
+    wrong = (
+        name for name, result in _exchange(torch.device("cpu")).items() if result != found[name]
+    )
     return next((f"{name} has other bits than on the host" for name in wrong), "")
 
 
@@ -44,7 +46,7 @@ def _exchange(device: torch.device) -> dict[str, object]:
         return torch.randn(numel, generator=draws, dtype=torch.float32, device="cpu").to(device)
 
     def bits(*tensors: torch.Tensor) -> list[bytes]:
-        return [one.view(torch.uint8).cpu().numpy().tobytes() for one in tensors]
+        return [tensor.view(torch.uint8).cpu().numpy().tobytes() for tensor in tensors]
 
     draws, results = torch.Generator("cpu").manual_seed(0), dict[str, object]()
     theta, momentum, model, delta, mean = (drawn() for _ in range(5))

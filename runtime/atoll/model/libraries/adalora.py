@@ -33,12 +33,14 @@ class Pruning:
             return
         name, target = self._tuner.trainable_adapter_name, self._tuner.rankallocator.target_bgt
         named = self._tuner.model.named_parameters()
-        values = {key: one.detach() for key, one in named if f"lora_E.{name}" in key}
-        sizes = torch.cat([one.reshape(-1).abs().float().cpu() for one in values.values()])
+        values = {key: parameter.detach() for key, parameter in named if f"lora_E.{name}" in key}
+        sizes = torch.cat([tensor.reshape(-1).abs().float().cpu() for tensor in values.values()])
         is_kept = torch.zeros_like(sizes, dtype=torch.bool)
         is_kept[sizes.argsort(descending=True, stable=True)[:target]] = True
-        masks = torch.split(is_kept, [one.numel() for one in values.values()])
-        self._config.rank_pattern = dict(zip(values, (one.tolist() for one in masks), strict=True))
+        masks = torch.split(is_kept, [tensor.numel() for tensor in values.values()])
+        self._config.rank_pattern = dict(
+            zip(values, (mask.tolist() for mask in masks), strict=True)
+        )
         self._tuner.rankallocator.mask_using_rank_pattern(
             self._tuner.model, self._config.rank_pattern
         )
@@ -60,6 +62,6 @@ class Pruning:
 def pruning_of(model: torch.nn.Module, overrides: Overrides) -> Pruning | None:
     """Returns the pruning of the model's AdaLoRA adapter, if it has one that trains."""
     kind = getattr(sys.modules.get("peft"), "AdaLoraModel", ())
-    tuners = (one for one in model.modules() if isinstance(one, kind))
-    tuner = next((one for one in tuners if "rankallocator" in vars(one)), None)
+    tuners = (module for module in model.modules() if isinstance(module, kind))
+    tuner = next((tuner for tuner in tuners if "rankallocator" in vars(tuner)), None)
     return None if tuner is None else Pruning(tuner, overrides)

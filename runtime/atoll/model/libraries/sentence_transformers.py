@@ -42,6 +42,8 @@ def with_trained(
         own = ".".join([*levels[:depth], module["name"], ""])
         if (name := f"{module['path']}/model.safetensors") in files:
             first = safetensors.torch.load(files[name])
-            last = {key: tensors.get(own + key, one).contiguous() for key, one in first.items()}
+            last = {
+                key: tensors.get(own + key, tensor).contiguous() for key, tensor in first.items()
+            }
             files[name] = safetensors.torch.save(last)
     return files

@@ -87,7 +87,7 @@ class BesideModel(Stateful):
     def load(self, state: Any, stream: str | None) -> None:
         is_module = isinstance(self._obj, torch.nn.Module)
         tensors = self._obj.state_dict().items() if is_module else ()
-        own, memory = {n: one for n, one in tensors if torch.is_tensor(one)}, self._memory()
+        own, memory = {n: value for n, value in tensors if torch.is_tensor(value)}, self._memory()
         if memory.isdisjoint(map(memory_of, own.values())):
             return self._whole.load(state, stream)
         for name, tensor in own.items():
@@ -174,7 +174,9 @@ class _Generator(Stateful):
 def _generator_of(obj: Any) -> _Generator | None:
     """The modules `random` and `numpy.random` stand for their global generators."""
     if isinstance(obj, torch.Generator):
-        return _Generator(obj.get_state, lambda one: obj.set_state(one.clone()), obj.manual_seed)
+        return _Generator(
+            obj.get_state, lambda state: obj.set_state(state.clone()), obj.manual_seed
+        )
     if isinstance(obj, np.random.Generator):
         bits: Any = obj.bit_generator
         resume = partial(setattr, bits, "state")

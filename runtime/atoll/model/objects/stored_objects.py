@@ -108,10 +108,14 @@ def saved_in(
     for name, found in slices.items():
         if all(described["count"] == len(found) for _, described in found.values()):
             in_order = (found[number] for number in sorted(found))
-            shared = [run for saved, one in in_order for run in saved.data.runs(0, one["nbytes"])]
+            shared = [
+                run
+                for saved, described in in_order
+                for run in saved.data.runs(0, described["nbytes"])
+            ]
             objects[name] = []
-            for saved, one in found.values():
-                own = saved.data.runs(one["nbytes"], saved.data.numel())
+            for saved, listed in found.values():
+                own = saved.data.runs(listed["nbytes"], saved.data.numel())
                 objects[name].append(replace(saved, data=StoredBytes([*shared, *own])))
     return objects
 
@@ -179,7 +183,10 @@ def _tensor(name: str, versions: Sequence[Saved], like: Any) -> Any:
         return tensor
     if not first.json["shape"]:
         return first.read()
-    stored = [StoredPiece(_piece_of(one), (*one.json["shape"],), one.read) for one in versions]
+    stored = [
+        StoredPiece(_piece_of(version), (*version.json["shape"],), version.read)
+        for version in versions
+    ]
     if stored[0].piece is None and torch.is_tensor(like):
         stored = _as_rows(versions, tuple(like.shape)) or stored
     shape = stored[0].whole_shape if piece is None else local_of(like).shape

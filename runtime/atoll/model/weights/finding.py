@@ -50,7 +50,7 @@ def hold(
     """
     engine = None
     if kind := _engine_class():
-        engines = [one for one in model.modules() if isinstance(one, kind)]
+        engines = [module for module in model.modules() if isinstance(module, kind)]
         engine = _deepspeed().engine_in(model, inner, [*engines, *instances_of(kind)])
     held = _held.get(id(model))
     if held is None or held.inner is not inner or held.engine is not engine:
@@ -62,7 +62,9 @@ def hold(
 def weights_stepped_by(inner: object) -> Weights | None:
     """Returns the held weights whose unwrapped optimizer this is."""
     held = (ref() for ref in _held.valuerefs())  # `values` fails if another thread adds one.
-    return next((one for one in held if one is not None and one.inner is inner), None)
+    return next(
+        (weights for weights in held if weights is not None and weights.inner is inner), None
+    )
 
 
 def require_reachable(model: torch.nn.Module) -> None:

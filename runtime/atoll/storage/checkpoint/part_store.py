@@ -167,11 +167,14 @@ class PartStore:
     def _spared(self, kept_from: int, newest: int) -> set[tuple[int, str]]:
         """Returns the last healthy checkpoint, and the thinning series before `kept_from`."""
         # The other parts of the newest may be unfinished, and their writers must decide alike.
-        versions = [one for one in self.whole() if self.count == 1 or one.round != newest]
+        versions = [whole for whole in self.whole() if self.count == 1 or whole.round != newest]
         stored = history.stored_rounds(self.values_of(versions))
         old = [round_ for round_ in stored.healthy if round_ < kept_from]
         series = history.thinned(old, kept_from=kept_from, newest=newest, count=self.older)
-        keys = {one.round: parts.key_of(one.names[self.number]) for one in reversed(versions)}
+        keys = {
+            version.round: parts.key_of(version.names[self.number])
+            for version in reversed(versions)
+        }
         return {keys[round_] for round_ in (*series, *stored.healthy[-1:])}
 
     def retire(self, written: WrittenPart, keep: int) -> list[str]:
@@ -231,7 +234,7 @@ class PartStore:
         pruned = {f: open_storage(join_url(self.job_url, f)) for f in folders if self._prunes(f)}
         stored = {folder: storage.names() for folder, storage in pruned.items()}
         alike = (self.number, self.count)
-        own = {f: one for f, one in stored.items() if (owner_of(f) or (0,))[1:] == alike}
+        own = {f: part for f, part in stored.items() if (owner_of(f) or (0,))[1:] == alike}
         last = parts.last_own_parts(own)
         for folder, storage in pruned.items():
             delete(
@@ -421,7 +424,7 @@ class PartStore:
             names = zip(self._storages, version.names, strict=True)
             located = [(storage, reading.entry_of(storage, name)) for storage, name in names]
         assert relayout is not None  # Otherwise nothing is `resized`.
-        stored = [StoredPart(self.progress.of(storage), one) for storage, one in located]
+        stored = [StoredPart(self.progress.of(storage), entry) for storage, entry in located]
         return replace(entry, manifest=replace(stored[0].manifest, values=relayout(stored)))
 
 

@@ -53,7 +53,7 @@ def apply(root: Storage, learned: Iterable[Rollback] = ()) -> list[Rollback]:
         known.add(rollback)
     for checkpoint in catalog.survey(root.url) if known else ():
         seen = generation(lineage_of(checkpoint.manifest))
-        if any(one.number > seen and checkpoint.key[0] > one.to for one in known):
+        if any(rollback.number > seen and checkpoint.key[0] > rollback.to for rollback in known):
             root.put_mark(marks.aside_of(*checkpoint.stamped), b"")
     return sorted(known)
 

@@ -179,7 +179,11 @@ class Site:
         if version.round <= round_ or store.lineage_of(name) == lineage:
             return
         try:
-            ahead = (one.stamped for one in catalog.survey(store.job_url) if one.key[0] > round_)
+            ahead = (
+                checkpoint.stamped
+                for checkpoint in catalog.survey(store.job_url)
+                if checkpoint.key[0] > round_
+            )
             note = marks.ahead_note(self.generation, ahead)
             store.root.put_mark(marks.pin_of(*parts.key_of(name)), note)
         except OSError as error:
@@ -222,7 +226,9 @@ class Site:
             with contextlib.suppress(OSError):
                 self._ahead(resumed=round_ if version.round == round_ else 0)
             values = place.shared.values_of([version]).get(version.round, {})
-            self.losses = Curve(one for one in history.points_in(values) if one.round <= round_)
+            self.losses = Curve(
+                point for point in history.points_in(values) if point.round <= round_
+            )
         if self._settings.launcher_socket is None and self._settings.checkpoint_folder is None:
             spare = f".atoll/{own_name_of(self._origin.job)}-{lineage[:8]}/checkpoints"
             self.places.append(self._place(spare))

@@ -102,7 +102,7 @@ def read_later(small: Sequence[torch.Tensor]) -> Callable[[], list[Any]]:
     values, and waits only if the device has not come that far."""
     if not small:
         return list
-    stacked = torch.stack([one.to(small[0].device) for one in small])
+    stacked = torch.stack([tensor.to(small[0].device) for tensor in small])
     if not stacked.is_cuda:
         return stacked.tolist
     values = stacked.to("cpu", non_blocking=True)

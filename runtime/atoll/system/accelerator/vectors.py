@@ -135,7 +135,7 @@ def _tables_of(
     parameters: Sequence[Placement], device: torch.device
 ) -> Iterable[tuple[tuple[str, str, int], torch.Tensor]]:
     # The cache of tables must not keep tensors alive.
-    return _tables(tuple((one[0].data_ptr(), *one[1:]) for one in parameters), device).items()
+    return _tables(tuple((entry[0].data_ptr(), *entry[1:]) for entry in parameters), device).items()
 
 
 @lru_cache(maxsize=2048)  # a few for each chunk

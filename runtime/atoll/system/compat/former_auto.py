@@ -40,7 +40,9 @@ def with_cut(plan: Plan, optimizer: str, group: Mapping[str, Any], rate: Any) ->
     """Returns a plan in today's terms, for one group of the optimizer with this class name."""
     outer_gain, gain, cut = plan[_OUTER_GAIN], plan["inner_gain"], 1.0
     if re.search("Adam", optimizer) and not re.search("Muon", optimizer):
-        change = float(rate) * _width_of(one.shape for one in group["params"]) * outer_gain
+        change = (
+            float(rate) * _width_of(parameter.shape for parameter in group["params"]) * outer_gain
+        )
         cut = max(2 / max(2, change), 1 / outer_gain)
     steady = {} if _CUT in plan else {"steady_gain": gain * outer_gain}
     return {**plan, **steady, "inner_gain": gain * cut ** plan.get(_CUT, 1)}

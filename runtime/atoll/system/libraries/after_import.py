@@ -41,8 +41,10 @@ class AfterImport:
     ) -> None:
         """`refuse` ends the process if a library with hooks lacks a name."""
         self._hooks, self._refuse = hooks, refuse
-        libraries = [one for one in releases.LIBRARIES if not one.has_safe_way]
-        self._checked = {name: one for one in libraries for name in (one.package, *one.modules)}
+        libraries = [library for library in releases.LIBRARIES if not library.has_safe_way]
+        self._checked = {
+            name: library for library in libraries for name in (library.package, *library.modules)
+        }
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -50,8 +52,8 @@ class AfterImport:
         if name not in self._hooks and name not in self._checked:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # Another of these may precede.
-        others = (one for one in later if hasattr(one, "find_spec"))
-        spec = next(filter(None, (one.find_spec(name, path, target) for one in others)), None)
+        others = (finder for finder in later if hasattr(finder, "find_spec"))
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
 
         def execute(original: Callable[[ModuleType], None], module: ModuleType) -> None:
             original(module)

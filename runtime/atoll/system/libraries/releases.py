@@ -193,7 +193,9 @@ LIBRARIES = (
 
 
 def library_of(module: str) -> Library | None:
-    return next((one for one in LIBRARIES if f"{module}.".startswith(f"{one.package}.")), None)
+    return next(
+        (library for library in LIBRARIES if f"{module}.".startswith(f"{library.package}.")), None
+    )
 
 
 def require(library: Library) -> None:
@@ -251,7 +253,7 @@ def member_of(owner: object, name: str) -> Callable[..., object]:
     if isinstance(owner, ModuleType):
         raise unknown(owner.__name__, name)
     kinds = (owner if isinstance(owner, type) else type(owner)).__mro__
-    kind = next((one for one in reversed(kinds) if library_of(one.__module__)), kinds[0])
+    kind = next((base for base in reversed(kinds) if library_of(base.__module__)), kinds[0])
     raise unknown(kind.__module__, f"{kinds[0].__name__}.{name}")
 
 
@@ -290,6 +292,6 @@ def release_of(library: Library) -> str:
 def _names_of(kind: type) -> set[str]:
     """Returns a class's members, and the attributes that its methods use."""
     members = [item for base in kind.__mro__ for item in vars(base).items()]
-    methods = (inspect.unwrap(one) for _, one in members if isinstance(one, FunctionType))
-    used = (one.__code__.co_names for one in methods if isinstance(one, FunctionType))
+    methods = (inspect.unwrap(member) for _, member in members if isinstance(member, FunctionType))
+    used = (method.__code__.co_names for method in methods if isinstance(method, FunctionType))
     return {name for name, _ in members}.union(*used)

@@ -116,7 +116,7 @@ class StepBatches:
                 meanwhile.set(trainer, _DIVISOR, batch.step.batches_alone)
             meanwhile.wrap(trainer.accelerator, "backward", scaled)
             loss = step(model, *more)
-        if not (losses or self.drawn) and batch.factor != 1:  # It has called backward by itself.
+        if not (losses or self.drawn) and batch.factor != 1:  # The trainer has called backward.
             for parameter in model.parameters():
                 if parameter.grad is not None:
                     parameter.grad.mul_(batch.factor)

@@ -105,7 +105,9 @@ class TrainerCounts:
     def _over_processes(self, *values: torch.Tensor | float) -> list[float]:
         """Returns the means over the island's processes, in one collective."""
         trainer = self._trainer
-        parts = (torch.as_tensor(one, device=trainer.args.device).double().mean() for one in values)
+        parts = (
+            torch.as_tensor(value, device=trainer.args.device).double().mean() for value in values
+        )
         return [*trainer.accelerator.reduce(torch.stack([*parts]), "mean").tolist()]
 
 

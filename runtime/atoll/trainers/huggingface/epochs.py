@@ -142,7 +142,7 @@ class Epochs:
             self.trl.follow_job()
         now = self._loop.now
         self._is_held = now.steps < self.trainer.state.global_step and not self._is_repeating
-        if self._is_held:  # Its schedule has gone on.
+        if self._is_held:  # The trainer's schedule has gone on.
             self._loop.before_step()
         is_last = now.steps == self.trainer.state.max_steps or now.epoch > self._epoch
         if now.is_over and not (now.is_as_alone and is_last):
@@ -163,7 +163,7 @@ class Epochs:
                 if not self._loop.now.is_over:
                     self._call("on_epoch_begin")
         if not (control := self.trainer.control).should_training_stop:
-            control.should_training_stop = True  # Its own loop would go on.
+            control.should_training_stop = True  # The trainer's loop would go on.
             self._overrides.wrap(self.trainer, "_finalize_training", self._finalize)
 
     def _finalize(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -240,7 +240,7 @@ class Epochs:
     def _log_save_evaluate(self, act: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         loop, control = self._loop, self.trainer.control
         loop.place.phase = "acts"
-        for name in _ACTS if self._is_held else ():  # They have been done for this step's number.
+        for name in _ACTS if self._is_held else ():  # The acts of this step are done.
             setattr(control, f"should_{name}", False)
         if not (loop.is_behind or loop.round.is_abandoned):
             self._act_for_job(functools.partial(act, *args, **kwargs))
@@ -258,7 +258,7 @@ class Epochs:
         self._put_off |= {
             name for name in ("evaluate", "save") if getattr(control, f"should_{name}")
         }
-        for name in self._put_off:  # They wait until the trainer has used up its completions.
+        for name in self._put_off:  # These acts wait until the completions are used up.
             setattr(control, f"should_{name}", loop.now.is_between_steps)
         if loop.now.is_between_steps:
             self._put_off.clear()

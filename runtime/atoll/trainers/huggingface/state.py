@@ -48,8 +48,10 @@ class TrainerParts:
         """The job's best step if it is not on this disk, and the metric of the best that is."""
         callbacks = trainer.callback_handler.callbacks
         known = [trainer, trainer.model, trainer.lr_scheduler, trainer.state, *callbacks]
-        known.append(trainer.optimizer)  # It may train a loss's weights, which the job keeps.
-        if any(one.__module__.startswith("sentence_transformers.") for one in type(trainer).mro()):
+        known.append(trainer.optimizer)  # The job keeps the loss's weights that it trains.
+        if any(
+            kind.__module__.startswith("sentence_transformers.") for kind in type(trainer).mro()
+        ):
             known.append(getattr(trainer, "accum_loss_components", trainer))  # sums for the log
         kept.parts |= {
             "counters": Part(self._read_counters, self._load_counters),
@@ -132,7 +134,7 @@ class TrainerParts:
         if is_other and not self._kept.is_own and self._kept.is_of_site:
             own.pop(wanted, None)  # It is of another run, or of undone steps.
         last = wanted if self._kept.is_of_site else self._loop.now.steps
-        step = max((one for one in own if one <= last), default=None)
+        step = max((saved for saved in own if saved <= last), default=None)
         state.best_model_checkpoint = step and str(self._folder(step))
         state.best_metric, state.best_global_step = values["metric"], values["step"]
         if not self._kept.is_of_site:

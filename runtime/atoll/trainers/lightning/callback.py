@@ -159,7 +159,7 @@ class _Fit:
         self._losses: list[torch.Tensor] = []
         self._outputs: Any = {}
         self._is_between_steps, self._stepped_at = True, 0
-        is_thawed = self._has("BaseFinetuning")  # It has frozen some before this hook.
+        is_thawed = self._has("BaseFinetuning")  # That callback freezes before this hook.
         self._may_train = [p for p in self._module.parameters() if p.requires_grad or is_thawed]
         self._loop.schedules.note(own.schedule for own in self._schedules())
         if is_resumed:
@@ -346,7 +346,7 @@ class _Fit:
 
     def _hand_over(self) -> None:
         """An epoch without gradients, as that of SWA's statistics, is Lightning's own."""
-        if not self._loop.round.is_alone:  # Its one step would take each island's last gradient.
+        if not self._loop.round.is_alone:  # The epoch's step would use a stale gradient.
             self._module.zero_grad()
         edited = self._loop.last_model.copy()
         with self._loop.session.draws.unless_switched():

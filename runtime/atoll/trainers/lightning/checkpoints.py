@@ -35,7 +35,7 @@ class Saver:
         self.callback, self._trainer, self._loop = callback, trainer, loop
         self._name = f"-{number}" * bool(number)
         self._island, self._files = "", self._listed()
-        """Those of earlier runs and of the job's steps. Others are of steps that were undone."""
+        """The files of earlier runs and of the job's steps. Others are of undone steps."""
         self._undone: set[str] = set()
         self._unsure: set[str] = set()
         """The checkpoints that another island has chosen. This disk may have none, or another."""

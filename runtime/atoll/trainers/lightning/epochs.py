@@ -57,7 +57,7 @@ class Epochs:
             ready = self._batches.current.ready + jump * self._alone
             ready = self._first if jump == -1 else ready
             self._count_to(int(min(ready, self._fit.max_batches) if now.is_as_alone else ready))
-        if jump == -1 and self._is_fed and not self._is_held:  # Its logs keep the step's number.
+        if jump == -1 and self._is_fed and not self._is_held:  # Logs keep the step's number.
             self._is_held = True
             self._loop._batches_that_stepped += 1
         if self._is_fed and not now.is_as_alone and now.epoch == self._trainer.current_epoch:
@@ -128,7 +128,7 @@ class Epochs:
         wrap(self._loop.automatic_optimization, "_make_zero_grad_fn", self._zeroing)
         wrap(self._trainer.strategy, "backward", self._backward)
         wrap(self._trainer.precision_plugin, "clip_grad_by_norm", self._clip)
-        if supply.is_stream and self._interval == 1.0:  # It may be longer.
+        if supply.is_stream and self._interval == 1.0:  # The stream may be longer.
             self._overrides.set(self._trainer, "val_check_batch", math.inf)
 
     def _begin_epoch(self) -> None:

@@ -66,7 +66,7 @@ class Logged:
             if result.meta.on_step and result._forward_cache is not None:
                 own[key] = ["last", [samples * float(result._forward_cache), samples]]
         tallies = combined(gathered(own))
-        if earlier is not None and share == self._loop.round.share:  # It has not been sent.
+        if earlier is not None and share == self._loop.round.share:  # `earlier` is unsent.
             sums = {name: tally for name, tally in earlier.tallies.items() if tally[0] == "sum"}
             tallies = combined((sums, tallies))
         self._told = now

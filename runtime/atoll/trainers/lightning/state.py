@@ -80,7 +80,7 @@ class TrainerParts:
             for name, metric in self._metrics().items()
         }
         lists = [name for name, state in states.items() if any(map(_is_samples, state.values()))]
-        lost = lists if self._kept.is_private else []  # They must not leave their site.
+        lost = lists if self._kept.is_private else []  # Samples must not leave their site.
         return {name: state for name, state in states.items() if name not in lost} | {LOST: lost}
 
     def _load_states(self, values: Values) -> None:
@@ -131,7 +131,7 @@ def _load_running(trainer: Trainer, callback: Any, state: Values) -> None:
     if isinstance(callback, classes("callbacks:BaseFinetuning")):
         (optimizer,) = trainer.optimizers
         own, _ = optimizer.param_groups, callback.on_fit_start(trainer, trainer.lightning_module)
-        optimizer.param_groups = [*own, *optimizer.param_groups[len(own) :]]  # Those have changed.
+        optimizer.param_groups = [*own, *optimizer.param_groups[len(own) :]]  # Ours are newer.
     elif getattr(callback, "_swa_scheduler", None) is not None and state["scheduler_state"]:
         callback._swa_scheduler.load_state_dict(state["scheduler_state"])
         callback.n_averaged.fill_(state["n_averaged"])

@@ -37,7 +37,7 @@ class Body:
         nodes = ast.walk(self._loop or ast.Pass())
         names = {node.id for node in nodes if isinstance(node, ast.Name)}
         self.variables = {name: known[name] for name in sorted(names & known.keys())}
-        """Those that the loop names."""
+        """The variables that the loop names."""
         self._is_numbered = False  # as by `enumerate`
 
     def run(self, batch: object) -> None:

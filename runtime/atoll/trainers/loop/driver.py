@@ -40,7 +40,7 @@ class Driver:
 
     Attributes:
         feeding: None if the trainer keeps its own loader.
-        last_step: That of the last batch.
+        last_step: The step of the last batch.
         committed_at: The method's steps at the last `commit`.
     """
 
@@ -246,7 +246,7 @@ class Driver:
             # the job's end cannot wait, because many scripts leave their loop there.
             now = self.now
             if not self._session.script.is_before_tail or now.steps + 1 >= now.total_steps:
-                self.draw()  # It gives no batch yet.
+                self.draw()  # This draw gives no batch yet.
             return
         method, rounds = engine.method, self.count.rounds
         with self._unless_halted():

@@ -132,7 +132,7 @@ class JobLoop:
 
     @property
     def last_step(self) -> Step:
-        """That of the last batch."""
+        """The step of the last batch."""
         return self._driver.last_step
 
     @property

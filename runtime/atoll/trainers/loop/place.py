@@ -57,7 +57,7 @@ class Place:
         driver, kept = self._driver, self._kept
         self.leave_to_trainer()
         kept.begin()
-        if driver.count.is_over and driver.awaits_state:  # It has ended before this island's step.
+        if driver.count.is_over and driver.awaits_state:  # The job ended before this island's step.
             driver.engine.take_known_kept()
             kept.forget_unless_agreed()
         return self._restored if not driver.awaits_state and kept.restore() else None

@@ -87,12 +87,12 @@ class Schedules:
 
     @property
     def plateaus(self) -> list[Any]:
-        """Those that follow a metric."""
+        """The schedules that follow a metric."""
         return [own.schedule for own in self._in_use() if hasattr(own.schedule, "patience")]
 
     @property
     def _of_script(self) -> list[Any]:
-        """Those that the script steps when it likes."""
+        """The schedules that the script steps when it likes."""
         schedules = (own.schedule for own in self._in_use() if not own.rate)
         return [*filter(counts_steps, schedules)]
 

@@ -23,17 +23,17 @@ def thawed(
     that has begun keeps the names that it has as frozen."""
     ids = {*map(id, may_train)}
     frozen = {
-        prefix + name: one
+        prefix + name: parameter
         for prefix, module in modules_of(model)
-        for name, one in module.named_parameters(recurse=False)
-        if id(one) in ids and not one.requires_grad and is_exchangeable(one)
+        for name, parameter in module.named_parameters(recurse=False)
+        if id(parameter) in ids and not parameter.requires_grad and is_exchangeable(parameter)
     }
     staying = {id(frozen[name]) for name in (frozen_in_job() if frozen else ()) if name in frozen}
-    changed = [one for one in frozen.values() if id(one) not in staying]
-    for one in changed:
-        one.requires_grad_(True)
+    changed = [parameter for parameter in frozen.values() if id(parameter) not in staying]
+    for parameter in changed:
+        parameter.requires_grad_(True)
     try:
         yield
     finally:
-        for one in changed:
-            one.requires_grad_(False)
+        for parameter in changed:
+            parameter.requires_grad_(False)

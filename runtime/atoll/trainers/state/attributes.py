@@ -102,13 +102,13 @@ def masks(model: torch.nn.Module) -> Part:
 def variables(model: torch.nn.Module, known: Collection[object]) -> Part:
     """Compares the script's variables and its hooks' closures. Add it after the other parts."""
     callers, is_begun = frames.script_frames(""), False
-    classes = {one.__name__: one for one in map(type, known) if frames.is_of_script(one)}
+    classes = {kind.__name__: kind for kind in map(type, known) if frames.is_of_script(kind)}
     tensors = [*model.parameters(), *model.buffers()]
     ids = {*map(id, (*known, *tensors, *model.modules()))}
 
     def apart() -> set[int]:
-        owners = (one for one in known if type(one).__name__ in classes)
-        return ids | {id(part) for one in owners for part in frames.parts_of(one).values()}
+        owners = (owner for owner in known if type(owner).__name__ in classes)
+        return ids | {id(part) for owner in owners for part in frames.parts_of(owner).values()}
 
     prints = Fingerprints(apart, {*map(memory_of, tensors)})
 
@@ -134,9 +134,9 @@ class _Attributes:
         self._of_library = frames.assigned_by(
             (*itertools.filterfalse(is_of_script, type(owner).__mro__),)
         )
-        self._known = {id(one): one for one in known}
+        self._known = {id(value): value for value in known}
         models = [owner for owner in known if isinstance(owner, torch.nn.Module)]
-        self._parameters = {id(one) for model in models for one in model.parameters()}
+        self._parameters = {id(parameter) for model in models for parameter in model.parameters()}
         optimizers = (owner for owner in known if isinstance(owner, torch.optim.Optimizer))
         self._parameters |= {id(tensor) for inner in optimizers for tensor in stepped_by(inner)}
         layers = {id(layer) for model in models for layer in model.modules()}
@@ -161,8 +161,10 @@ class _Attributes:
             self._shapes = {path: _shapes_of(value) for path, value in own.items()}
         self._changed |= {path for path, now in summaries.items() if now != self._first.get(path)}
         changed = {path: value for path, value in own.items() if path in self._changed}
-        values = {p: _state_of(one) for p, one in changed.items() if self._holds_no_sample(p, one)}
-        values = {path: one for path, one in values.items() if _is_sendable(one)}
+        values = {
+            p: _state_of(value) for p, value in changed.items() if self._holds_no_sample(p, value)
+        }
+        values = {path: value for path, value in values.items() if _is_sendable(value)}
         return values | {LOST: [path for path in changed if path not in values]}
 
     def still_lacks(self, paths: list[str]) -> list[str]:
@@ -185,7 +187,7 @@ class _Attributes:
         for path, value in (undone | values).items():
             *parents, name = path.split(".")
             holder = functools.reduce(
-                lambda one, key: getattr(one, key, None), parents, self._owner
+                lambda owner, key: getattr(owner, key, None), parents, self._owner
             )
             own = getattr(holder, name, None)
             if isinstance(value, bool):  # It may stand for a deed that this process has not done.
@@ -206,7 +208,7 @@ class _Attributes:
 
     def _is_elsewhere(self, value: object) -> bool:
         if isinstance(value, torch.nn.Module):
-            return any(id(one) in self._parameters for one in value.parameters())
+            return any(id(parameter) in self._parameters for parameter in value.parameters())
         is_known = id(value) in self._known or id(value) in self._parameters
         of_job = (torch.optim.Optimizer, torch.utils.data.DataLoader)
         return is_known or isinstance(value, (*of_job, *frames.CODE))
@@ -217,8 +219,8 @@ def _is_number(value: Any) -> bool:
 
 
 def _numbers_in(values: Values) -> Values:
-    lost = [path for path, one in values.items() if not (_is_number(one) or path == LOST)]
-    kept = {path: one for path, one in values.items() if _is_number(one)}
+    lost = [path for path, value in values.items() if not (_is_number(value) or path == LOST)]
+    kept = {path: value for path, value in values.items() if _is_number(value)}
     return kept | {LOST: [*values.get(LOST, ()), *lost]}
 
 
@@ -228,7 +230,7 @@ def _shapes_of(value: Any, depth: int = 3) -> object:
         return tuple(getattr(value, "shape", ()))
     if not (depth and isinstance(value, (dict, *frames.SEQUENCES))):
         return None
-    parts = {key: _shapes_of(one, depth - 1) for key, one in frames.parts_of(value).items()}
+    parts = {key: _shapes_of(part, depth - 1) for key, part in frames.parts_of(value).items()}
     return None if None in parts.values() else parts
 
 

@@ -279,7 +279,7 @@ class KeptState:
 
     def forget_unless_agreed(self) -> None:
         """Drops a pending state that the island's processes have got from different rounds."""
-        if len({str(one) for one in gathered(self.peek("loop").get("place"))}) > 1:
+        if len({str(place) for place in gathered(self.peek("loop").get("place"))}) > 1:
             self.is_pending = False
 
     def warn(self, text: str) -> None:
@@ -344,7 +344,7 @@ def decoded(data: torch.Tensor) -> Any:
 
 
 def _copied_to(device: torch.device | str, value: Any) -> Any:
-    return tree_map_only(torch.Tensor, lambda one: one.to(device, copy=True), value)
+    return tree_map_only(torch.Tensor, lambda tensor: tensor.to(device, copy=True), value)
 
 
 def _is_long(value: Any) -> bool:

@@ -42,9 +42,9 @@ def axolotl_config(validate: Callable[..., Any], cfg: Any, *args: Any, **kwargs:
 
 
 HOOKS: dict[str, Callable[[Any], None]] = {
-    "axolotl.core.builders.base": lambda one: around(
-        one.TrainerBuilderBase, "_set_base_training_args", axolotl_arguments
+    "axolotl.core.builders.base": lambda module: around(
+        module.TrainerBuilderBase, "_set_base_training_args", axolotl_arguments
     ),
-    "axolotl.utils.config": lambda one: around(one, "validate_config", axolotl_config),
+    "axolotl.utils.config": lambda module: around(module, "validate_config", axolotl_config),
 }
 """For `AfterImport`."""

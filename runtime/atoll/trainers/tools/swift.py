@@ -26,7 +26,7 @@ def plain_loader(loader: Any) -> DataLoader[Any] | None:
 
     batches = getattr(loader, "batch_sampler", None)
     kinds = [
-        (type(one).__module__.partition(".")[0], type(one).__name__) for one in (loader, batches)
+        (type(part).__module__.partition(".")[0], type(part).__name__) for part in (loader, batches)
     ]
     if kinds != [("swift", "DataLoaderShard"), ("swift", "BatchSamplerShard")]:
         return None

@@ -24,7 +24,7 @@ def guard_trackers(integration_utils: Any, publishes: Callable[[], bool | None])
             return event(tracker, *args, **kwargs)
         held[tracker].append((name, partial(event, tracker, *args, **kwargs)))
         if is_publisher is False:
-            held[tracker] = [one for one in held[tracker] if one[0] in _OPENING]
+            held[tracker] = [call for call in held[tracker] if call[0] in _OPENING]
         if name == "on_train_end":
             del held[tracker]
         return None

@@ -74,7 +74,9 @@ def prompts_of(
         stream: Any = trainer.train_dataset
         source, order = stream.shuffle(seed=args.seed) if trainer.shuffle_dataset else stream, {}
     else:
-        sizes = [one.batch_size for one in samplers if type(one).__name__ == "BatchSampler"]
+        sizes = [
+            sampler.batch_size for sampler in samplers if type(sampler).__name__ == "BatchSampler"
+        ]
         splits = getattr(getattr(plain, "batch_sampler", None), "split_batches", False)
         if [size * (1 if splits else part.count) for size in sizes] != [blocks.rows]:
             return unknown
@@ -145,10 +147,12 @@ def _parts_of(trainer: Trainer) -> int:
 
 def _blocks_of(trainer: Trainer, loader: Any, samplers: list[Any]) -> Blocks | None:
     args = trainer.args
-    for one in samplers:
-        if hasattr(one, "mini_repeat_count"):  # TRL's RepeatSampler. Its loader may repeat too.
-            repeats = one.repeat_count * getattr(loader, "repeat_count", 1)
-            return Blocks(prompts=one.batch_size, group=one.mini_repeat_count, repeats=repeats)
+    for sampler in samplers:
+        if hasattr(sampler, "mini_repeat_count"):  # TRL's RepeatSampler. Its loader may repeat too.
+            repeats = sampler.repeat_count * getattr(loader, "repeat_count", 1)
+            return Blocks(
+                prompts=sampler.batch_size, group=sampler.mini_repeat_count, repeats=repeats
+            )
     if not (hasattr(trainer, "_buffered_inputs") and (parts := _parts_of(trainer))):
         return None
     rows = args.per_device_train_batch_size * args.world_size * parts
@@ -162,7 +166,9 @@ def _blocks_of(trainer: Trainer, loader: Any, samplers: list[Any]) -> Blocks | N
 
 def _order_of(samplers: list[Any], blocks: Blocks) -> dict[str, Any]:
     """Returns the DataLoader's arguments that give the samplers' prompts once each."""
-    sampler = next(one.sampler for one in samplers if type(one).__name__ == "BatchSampler")
+    sampler = next(
+        sampler.sampler for sampler in samplers if type(sampler).__name__ == "BatchSampler"
+    )
     if type(sampler).__name__ == "RepeatSampler":
         return {"shuffle": sampler.shuffle}
     return {"sampler": _Once(sampler, blocks)}
@@ -182,7 +188,7 @@ class _Once:
         blocks, indices = self._blocks, iter(self.sampler)
         while len(block := [*itertools.islice(indices, blocks.rows * blocks.repeats)]):
             prompts = block[: blocks.rows : blocks.group]
-            if block[: blocks.rows] != [one for one in prompts for _ in range(blocks.group)]:
+            if block[: blocks.rows] != [prompt for prompt in prompts for _ in range(blocks.group)]:
                 raise _NotInGroups(
                     f"this {type(self.sampler).__name__} has put different prompts into a group "
                     f"of {blocks.group}; yield each index that many times in a row"

@@ -97,7 +97,7 @@ class TrlState:
         metrics = getattr(self._trainer, "_metrics", None)
         train = metrics.get("train") if isinstance(metrics, Mapping) else None
         rewards = train.get("reward", ()) if isinstance(train, Mapping) else ()
-        return [one for one in rewards if isinstance(one, float) and math.isfinite(one)]
+        return [reward for reward in rewards if isinstance(reward, float) and math.isfinite(reward)]
 
 
 def _seeded_requests(

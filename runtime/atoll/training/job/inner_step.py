@@ -160,7 +160,7 @@ class InnerStep(Adjustable):
         self._hooks = [hooks for hooks in self._hooks if hooks.optimizer() is not None]
 
     def _warn_of_unseen_steps(self) -> None:
-        groups = (group for one in self.optimizers for group in one.param_groups)
+        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
         advice = "If other code has taken its place, pass inner_gain=1"
         if any(group["params"][0].is_cuda for group in groups if group["params"]):
             advice += ". If its step is part of a CUDA graph, do that, or call it outside the graph"
@@ -175,10 +175,10 @@ class InnerStep(Adjustable):
         They are those of the main optimizer's largest group."""
         main = [hooks for hooks in self._hooks if hooks.is_main and hooks.last]
         idle = min((hooks.idle for hooks in main), default=0)  # The script may have replaced one.
-        steps = [one for hooks in main if hooks.idle == idle for one in hooks.last]
+        steps = [last for hooks in main if hooks.idle == idle for last in hooks.last]
         if not steps:
             return {}
-        _, own, used = max(steps, key=lambda one: sum(p.numel() for p in one[0]["params"]))
+        _, own, used = max(steps, key=lambda last: sum(p.numel() for p in last[0]["params"]))
         return _numbers(own, "") | _numbers(own | used, "applied_")
 
 
@@ -339,8 +339,8 @@ class _Hooks:
     def _like_own(self, number: int, own: Sequence[Any], betas: Sequence[Any]) -> tuple[Any, ...]:
         """Returns the applied betas, as tensors where the script's are."""
         return tuple(
-            self._tensor_for(number, name, one).fill_(beta) if _is_readable(one) else beta
-            for name, one, beta in zip(("beta1", "beta2"), own, betas, strict=True)
+            self._tensor_for(number, name, given).fill_(beta) if _is_readable(given) else beta
+            for name, given, beta in zip(("beta1", "beta2"), own, betas, strict=True)
         )
 
     def _tensor_for(self, number: int, name: str, own: torch.Tensor) -> torch.Tensor:
@@ -415,8 +415,14 @@ def _is_capturing() -> bool:
 
 
 def _is_coarse(group: Group) -> bool:
-    trained = (one for one in group["params"] if one.requires_grad)
-    return bool(sum(one.numel() * (1 if one.dtype.itemsize == 2 else -1) for one in trained) > 0)
+    trained = (parameter for parameter in group["params"] if parameter.requires_grad)
+    return bool(
+        sum(
+            parameter.numel() * (1 if parameter.dtype.itemsize == 2 else -1)
+            for parameter in trained
+        )
+        > 0
+    )
 
 
 def _is_readable(beta: Any) -> bool:
@@ -427,7 +433,7 @@ def _is_readable(beta: Any) -> bool:
 def _with_plain_betas(group: Group) -> Group:
     if not isinstance(betas := group.get("betas"), tuple | list):
         return group
-    return {**group, "betas": tuple(float(one) if _is_readable(one) else one for one in betas)}
+    return {**group, "betas": tuple(float(beta) if _is_readable(beta) else beta for beta in betas)}
 
 
 def _unscaled(new: Any, own: Any, used: Any) -> Any:

@@ -77,7 +77,7 @@ class PolicyController(RoundController):
         report, ledger = super().report(orders), self._ledger
         timing = self._stopwatch.take(self._shared.kernels_s())
         if ledger.division is not None and report.work.samples:
-            sizes = sum(relative_size(one.peer) for one in ledger.ahead or ledger.shares) or 1
+            sizes = sum(relative_size(share.peer) for share in ledger.ahead or ledger.shares) or 1
             fair = ledger.division.size * relative_size(self._shared.session.peer_id) / sizes
             own = report.work.samples / max(1, report.work.steps)
             timing = replace(timing, load=round(own / fair, 3))
@@ -105,7 +105,7 @@ class PolicyController(RoundController):
         self._has_unsent_work = False
 
     def close(self, received: list[RoundReport], *, sent: RoundReport | None, islands: int) -> None:
-        has_steps = any(one.work.steps for one in received)
+        has_steps = any(report.work.steps for report in received)
         self._has_unsent_work = has_steps and not self.ends_whole(self._shared.round)
         super().close(received, sent=sent, islands=islands)
 

@@ -226,7 +226,7 @@ class RoundController:
         if sent is not None:
             asked = self._asked.items()
             self._asked = dict(pair for pair in asked if pair not in sent.changes.items())
-        self.longest_run = max((one.goal.steps for one in received), default=0)
+        self.longest_run = max((report.goal.steps for report in received), default=0)
         self.count(received, islands)
 
     def count(self, received: list[RoundReport], islands: int) -> None:

@@ -69,7 +69,7 @@ class FollowingSchedules:
         self._is_kept = is_kept
         self._optimizers, self._controller = optimizers, controller
         kept = schedules.schedules_in(keep)
-        self._followed = [_Followed(schedule=one, is_kept=True) for one in kept]
+        self._followed = [_Followed(schedule=schedule, is_kept=True) for schedule in kept]
         self._named = tuple(self._followed)
         self.of_trainer: list[object] = []
         """The schedules whose counts a trainer has declared, so that none needs observing."""
@@ -83,11 +83,16 @@ class FollowingSchedules:
 
     def lags(self) -> list[list[Any]]:
         """Returns how the schedules in `keep` follow, so that their copies do so at once."""
-        return [[None if one.is_stretched else one.lag, one.rests] for one in self._named]
+        return [
+            [None if followed.is_stretched else followed.lag, followed.rests]
+            for followed in self._named
+        ]
 
     def load_lags(self, lags: Sequence[Sequence[Any]]) -> None:
-        for one, (lag, rests) in zip(self._named, lags, strict=False):
-            one.lag, one.rests = (one.lag, one.rests) if lag is None else (lag, rests)
+        for followed, (lag, rests) in zip(self._named, lags, strict=False):
+            followed.lag, followed.rests = (
+                (followed.lag, followed.rests) if lag is None else (lag, rests)
+            )
 
     def after_step(self, own_steps: int, loop: object = None) -> None:
         """Notes the schedules' counts when this process has taken `own_steps` steps, the last one
@@ -96,56 +101,64 @@ class FollowingSchedules:
         self._own_steps = own_steps
         if own_steps == 1:
             self._begin()
-        for one in self._followed:
-            before, one.count = one.count, count_of(one.schedule)
-            has_advanced = before is not None and one.count == before + 1
-            if has_advanced and is_new_loop and one.advances < _STEPS_OBSERVED:
+        for followed in self._followed:
+            before, followed.count = followed.count, count_of(followed.schedule)
+            has_advanced = before is not None and followed.count == before + 1
+            if has_advanced and is_new_loop and followed.advances < _STEPS_OBSERVED:
                 continue  # The script may advance it between epochs, however short those are.
-            one.advances, one.rests = (one.advances + 1, 0) if has_advanced else (0, one.rests + 1)
-            if one.rests > _STEPS_OBSERVED:
-                if one.lag is not None:
-                    self._warn_if_cut_short(one.schedule)
-                one.lag = None
-            elif one.advances == _STEPS_OBSERVED:
-                one.lag = self._lag_of(one, own_steps) if one.lag is None else one.lag
+            followed.advances, followed.rests = (
+                (followed.advances + 1, 0) if has_advanced else (0, followed.rests + 1)
+            )
+            if followed.rests > _STEPS_OBSERVED:
+                if followed.lag is not None:
+                    self._warn_if_cut_short(followed.schedule)
+                followed.lag = None
+            elif followed.advances == _STEPS_OBSERVED:
+                followed.lag = (
+                    self._lag_of(followed, own_steps) if followed.lag is None else followed.lag
+                )
                 if own_steps <= _FIRST_STEPS:
-                    one.length = self._length_in_run(one.schedule)
-            if one.length and has_advanced:
-                self._stretch(one)
+                    followed.length = self._length_in_run(followed.schedule)
+            if followed.length and has_advanced:
+                self._stretch(followed)
 
     def advance_to(self, steps: int) -> None:
         """Steps every schedule that follows the job until it is at the job's `steps`."""
-        for one in self._followed:
-            if one.lag is not None and not (one.rests or one.is_stretched):
-                if one.may_be_ahead and one.mover is not None:
-                    one.mover.move_to(steps - one.lag)
-                schedules.step_to(one.schedule, steps - one.lag)
-                one.count, one.may_be_ahead = count_of(one.schedule), False
-                if one.mover is not None:
-                    one.mover.mark(since=self._controller.progress_state.done.steps - one.lag)
+        for followed in self._followed:
+            if followed.lag is not None and not (followed.rests or followed.is_stretched):
+                if followed.may_be_ahead and followed.mover is not None:
+                    followed.mover.move_to(steps - followed.lag)
+                schedules.step_to(followed.schedule, steps - followed.lag)
+                followed.count, followed.may_be_ahead = count_of(followed.schedule), False
+                if followed.mover is not None:
+                    followed.mover.mark(
+                        since=self._controller.progress_state.done.steps - followed.lag
+                    )
 
     def drop_work(self) -> None:
         """Lets the schedules go back to the job's step, if an outage has dropped later ones. Kept
         ones are loaded instead."""
-        for one in self._followed:
-            one.may_be_ahead = not one.is_kept
-            if one.may_be_ahead and one.count == self._own_steps <= _STEPS_OBSERVED:
-                one.lag, one.rests = self._missed, 0  # It has advanced with all steps so far.
+        for followed in self._followed:
+            followed.may_be_ahead = not followed.is_kept
+            if followed.may_be_ahead and followed.count == self._own_steps <= _STEPS_OBSERVED:
+                followed.lag, followed.rests = self._missed, 0  # It has followed every step.
 
     def _begin(self) -> None:
         self._missed = self._controller.position.steps - 1
         known = [followed.schedule for followed in self._followed] + self.of_trainer
-        taken = {id(getattr(one, "optimizer", None)) for one in known}
+        taken = {id(getattr(value, "optimizer", None)) for value in known}
         unknown = [
             optimizer
             for optimizer in self._optimizers
             if id(optimizer) not in taken and any("initial_lr" in g for g in optimizer.param_groups)
         ]
         found = filter(schedules.counts_steps, schedules.schedules_of(unknown) if unknown else ())
-        self._followed += [_Followed(schedule=one, is_kept=self._is_kept(one)) for one in found]
-        for one in self._followed:
-            one.mover = None if one.is_kept else schedules.Mover(one.schedule)
-            for part in schedules.with_parts(one.schedule):
+        self._followed += [
+            _Followed(schedule=schedule, is_kept=self._is_kept(schedule)) for schedule in found
+        ]
+        for moved in self._followed:
+            moved.mover = None if moved.is_kept else schedules.Mover(moved.schedule)
+            for part in schedules.with_parts(moved.schedule):
                 if isinstance(part, OneCycleLR):
                     part.optimizer.register_step_pre_hook(partial(_hold_at_end, ref(part)))
 

@@ -48,7 +48,10 @@ class _Unwanted(Exception):
 
 def is_quick(values: Mapping[str, Any]) -> bool:
     """Returns whether a snapshot is no larger than what members copy in every round."""
-    return bool(sum(one["nbytes"] for one in values["objects"].values()) <= kept_objects.UNDO_BYTES)
+    return bool(
+        sum(described["nbytes"] for described in values["objects"].values())
+        <= kept_objects.UNDO_BYTES
+    )
 
 
 class _Download:

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 def digest_of(packed: Packed) -> str:
     """Hashes a state where its tensors are."""
     hasher = xxhash.xxh3_128(json.dumps(packed.json).encode())
-    for tensor in (one for one in packed.tensors if one.numel()):
+    for tensor in (tensor for tensor in packed.tensors if tensor.numel()):
         if tensor.is_cuda and not why_no_kernels(tensor.device):
             data = tensor.contiguous().view(-1).view(torch.uint8)
             data = data.clone() if data.storage_offset() % 8 else data  # It is read in words.
@@ -69,9 +69,11 @@ class KeptSlices:
         if not self.is_replicated:
             return
         before, are_same = self._equal, self._is_common([*digests])
-        self._equal = {n: one for n, one in digests.items() if are_same and self._is_common(one)}
+        self._equal = {
+            n: digest for n, digest in digests.items() if are_same and self._is_common(digest)
+        }
         self._changing |= {
-            name for name, one in self._equal.items() if before.get(name, one) != one
+            name for name, digest in self._equal.items() if before.get(name, digest) != digest
         }
         self._changing &= self._equal.keys()
 
@@ -146,9 +148,9 @@ class KeptSlices:
             return []
         described = {name: kept.objects[name][SLICE] for name in self.names_in(kept)}
         words = {
-            _word_of([name, one["of"]]): name
-            for name, one in described.items()
-            if (one["number"], one["count"]) == (self._number, self.count)
+            _word_of([name, entry["of"]]): name
+            for name, entry in described.items()
+            if (entry["number"], entry["count"]) == (self._number, self.count)
         }
         own = [*words, *[0] * (max(self._gather(len(words))) - len(words))]
         of_each = zip(*map(self._gather, own), strict=True)

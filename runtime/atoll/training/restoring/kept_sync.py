@@ -129,7 +129,9 @@ class KeptSync:
         their script as soon as they have given that. With overlap, they are a round further."""
         if self._missing and round_:
             with self.resting.downloads.waiting():
-                kept = self._newest(lambda one: _is_small(one) and one["round"] <= round_, holders)
+                kept = self._newest(
+                    lambda values: _is_small(values) and values["round"] <= round_, holders
+                )
                 self._with_state = kept or self._with_state
 
     def after_state(self) -> None:
@@ -471,7 +473,9 @@ class KeptSync:
         return True
 
     def _is_served(self, wanted: Wanted) -> bool:
-        return self._wait_until(lambda: any(self._serves(one, wanted) for one in self._others()))
+        return self._wait_until(
+            lambda: any(self._serves(other, wanted) for other in self._others())
+        )
 
     def _have_joiners_loaded(self) -> bool:
         return all(self._serves(peer, _is_own) for peer in self._others() if peer in self._owed)
@@ -515,7 +519,7 @@ def _can_be_previewed(values: dict[str, Any]) -> bool:
 
 
 def _is_small(values: Mapping[str, Any]) -> bool:
-    return all(one["nbytes"] <= LARGE_BYTES for one in values["objects"].values())
+    return all(described["nbytes"] <= LARGE_BYTES for described in values["objects"].values())
 
 
 def _is_own(values: dict[str, Any]) -> bool:
@@ -531,4 +535,6 @@ def _place_in(objects: Mapping[str, Any]) -> Place | None:
 
 
 def _with_newest(held: Sequence[KeptSnapshot], kept: KeptSnapshot) -> tuple[KeptSnapshot, ...]:
-    return (*(one for one in held if one.round != kept.round), kept)[-RESERVED_PLACES:]
+    return (*(snapshot for snapshot in held if snapshot.round != kept.round), kept)[
+        -RESERVED_PLACES:
+    ]

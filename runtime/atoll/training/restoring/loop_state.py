@@ -85,7 +85,11 @@ class LoopState(Stateful):
         self._misfits: dict[str, str] = {}
         self._following: FollowingSchedules | None = None
         self.objects: dict[str, object] = {
-            **{n: BesideModel(one, self._memory) for n, one in keep.items() if self._shares(one)},
+            **{
+                n: BesideModel(value, self._memory)
+                for n, value in keep.items()
+                if self._shares(value)
+            },
             kept_objects.LOOP: self,
             kept_objects.LARGE_OF_LOOP: _LargePart(self),
         }
@@ -118,13 +122,16 @@ class LoopState(Stateful):
     def holds(self, value: object) -> bool:
         """Returns whether an object is restored as a variable of the script's."""
         kept = self._script.kept.values()
-        return id(value) in self._found.ids or any(one.value is value for one in kept)
+        return id(value) in self._found.ids or any(variable.value is value for variable in kept)
 
     def kept_tensors(self) -> set[int]:
         """Returns the ids of the tensors that the script keeps, by themselves or in modules."""
-        named = [*self._keep.values(), *(one.value for one in self._script.kept.values())]
-        modules = (one for one in named if isinstance(one, torch.nn.Module))
-        return {*map(id, named), *(id(one) for module in modules for one in module.parameters())}
+        named = [*self._keep.values(), *(variable.value for variable in self._script.kept.values())]
+        modules = (value for value in named if isinstance(value, torch.nn.Module))
+        return {
+            *map(id, named),
+            *(id(parameter) for module in modules for parameter in module.parameters()),
+        }
 
     # --- saving -----------------------------------------------------------------------------------
 
@@ -153,7 +160,7 @@ class LoopState(Stateful):
 
     def saved_variables(self, *, large: bool) -> dict[str, State]:
         """Returns the kept variables and the found objects of one size."""
-        states = {_FOUND + key: one for key, one in self._found.saved().items()}
+        states = {_FOUND + key: state for key, state in self._found.saved().items()}
         for key, variable in self._script.kept.items():
             try:
                 states[key] = variable.saved(self._elsewhere)
@@ -179,7 +186,9 @@ class LoopState(Stateful):
 
     def load_variables(self, states: Mapping[str, State], stream: str | None) -> None:
         """Sets the variables that the script has by now, and keeps all for later."""
-        of_0_5 = {key: one for key, one in states.items() if "state" in one and _is_of_0_5(one)}
+        of_0_5 = {
+            key: state for key, state in states.items() if "state" in state and _is_of_0_5(state)
+        }
         for key, state in of_0_5.items():  # It has stored what it found by its path.
             path = re.sub(r"\[['\"]?(.*?)['\"]?\]", r".\1", key)
             states = {**states, _FOUND + key: state | {"path": path}}
@@ -192,7 +201,7 @@ class LoopState(Stateful):
     def _restore(self, states: Mapping[str, State], stream: str | None) -> None:
         # The code before a loop may draw from a generator, as it did in the job.
         if self._script.frames or "place" not in self._loaded:
-            found = {k.removeprefix(_FOUND): one for k, one in states.items() if _FOUND in k}
+            found = {k.removeprefix(_FOUND): state for k, state in states.items() if _FOUND in k}
             self._misfits |= self._found.restore(found, stream)
         for key in states.keys() & self._script.kept.keys():
             try:
@@ -217,7 +226,7 @@ class LoopState(Stateful):
     def on_arrival(self) -> None:
         """Restores the numbers, and reports what is not as it was in the job. Raises LoopError."""
         job, scopes, sums = self._loaded, self._script.scopes(), self._unnamed_of_0_5()
-        named = {key: one for key, one in self._waiting.items() if key in self._script.kept}
+        named = {key: state for key, state in self._waiting.items() if key in self._script.kept}
         self._loaded, self._waiting = {}, {}
         self._found.move_schedules()
         if "place" not in job or self._script.is_past(place_of(job)):
@@ -250,11 +259,11 @@ class LoopState(Stateful):
         self._report.on_end()
 
     def after_epoch(self) -> None:
-        self._report.after_epoch(sum(one.numel() for one in self._model.parameters()))
+        self._report.after_epoch(sum(parameter.numel() for parameter in self._model.parameters()))
 
     def on_outdated(self, objects: str) -> None:
         """Reports the variables, and the `objects` in `keep=`, that an outage has left behind."""
-        found = (one["path"] for one in self._found.saved().values())
+        found = (state["path"] for state in self._found.saved().values())
         if lost := ", ".join(filter(None, [*self._script.kept, *found, objects])):
             self._report.say(_OUTDATED, lost=lost)
 
@@ -278,8 +287,8 @@ class LoopState(Stateful):
         kept = kept_objects.KeptObjects(objects, self._inner)
         before, draws = kept.capture(0, "", large=True), Saved(generators())
         changing = [*trained_of(self._model).values(), *buffers_of(self._model).values()]
-        tensors = [local_of(one).detach() for one in changing]
-        copies = [one.to("cpu", copy=True) for one in tensors]
+        tensors = [local_of(tensor).detach() for tensor in changing]
+        copies = [tensor.to("cpu", copy=True) for tensor in tensors]
 
         def undo() -> None:
             kept.load(before, "")
@@ -290,18 +299,20 @@ class LoopState(Stateful):
                 if not torch.equal(tensor.cpu(), copy):
                     tensor.copy_(copy)
 
-        every = {id(one): one for one in map(unwrapped, (*self._known, *self._found.values))}
+        every = {id(value): value for value in map(unwrapped, (*self._known, *self._found.values))}
         with contextlib.ExitStack() as stack:
-            for one in every.values():
-                if isinstance(one, torch.optim.Optimizer):
-                    stack.enter_context(_resting(one))
+            for value in every.values():
+                if isinstance(value, torch.optim.Optimizer):
+                    stack.enter_context(_resting(value))
             yield undo
 
     # --- internals --------------------------------------------------------------------------------
 
     def _variables(self) -> dict[Path, Any]:
         scopes = self._script.scopes().items()
-        every = ((scope, *item) for scope, one in scopes for item in frames.parts_of(one).items())
+        every = (
+            (scope, *item) for scope, holder in scopes for item in frames.parts_of(holder).items()
+        )
         return {(scope, name): value for scope, name, value in every}
 
     def _tensors(self) -> list[torch.Tensor]:
@@ -320,16 +331,18 @@ class LoopState(Stateful):
 
     def _apart(self) -> set[int]:
         """Returns the ids of the job's data, and of the objects that travel whole."""
-        named = (*self._script.data, *(one.value for one in self._script.kept.values()))
+        named = (*self._script.data, *(variable.value for variable in self._script.kept.values()))
         groups = getattr(self._inner, "param_groups", ())
         modules = (x for x in (*named, *self._known[1:]) if isinstance(x, torch.nn.Module))
-        parameters = (one for module in modules for one in module.parameters())
+        parameters = (parameter for module in modules for parameter in module.parameters())
         return self._ids | self._found.ids | {*map(id, (*named, *groups, *parameters))}
 
     def _unnamed_of_0_5(self) -> dict[str, State]:
         """Returns what 0.5 has taken for sums of the epoch. Some were batches."""
-        loaded = ((key, one) for key, one in self._waiting.items() if key not in self._script.kept)
-        return {key: one for key, one in loaded if _is_of_0_5(one) and "state" not in one}
+        loaded = (
+            (key, state) for key, state in self._waiting.items() if key not in self._script.kept
+        )
+        return {key: state for key, state in loaded if _is_of_0_5(state) and "state" not in state}
 
     def _report_misfits(self) -> None:
         while self._misfits:

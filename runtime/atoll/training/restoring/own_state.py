@@ -231,8 +231,10 @@ class OwnState:
         if "method" in saved:
             own, stored = self._own_tensors(), children_of(saved["method"])
             states["method"] = {
-                name: vectors[name](one) if name in vectors else rebuilt(name, one, own.get(name))
-                for name, one in stored.items()
+                name: vectors[name](saved)
+                if name in vectors
+                else rebuilt(name, saved, own.get(name))
+                for name, saved in stored.items()
             }
         if slices := _joined_slices(parts):
             saved["inner"] = [*saved.get("inner", ()), *slices]

@@ -92,9 +92,9 @@ class RestartReport:
         self._due, prints, script = job, job.get("prints", {}), self._script
         differing = self._prints.differing(scopes, prints)
         if not is_own and job["place"]["number"] > 1:  # Each island has its own sums of an epoch.
-            differing = {p: one for p, one in differing.items() if len({*prints[p][:2]}) > 1}
-        optimizers = {p: one for p, one in differing.items() if hasattr(one, "param_groups")}
-        if others := {p: one for p, one in differing.items() if p not in optimizers}:
+            differing = {p: value for p, value in differing.items() if len({*prints[p][:2]}) > 1}
+        optimizers = {p: value for p, value in differing.items() if hasattr(value, "param_groups")}
+        if others := {p: value for p, value in differing.items() if p not in optimizers}:
             is_late = any(prints[path][0] is None for path in others) and not script.has_epochs
             self.say(_DIFFERS.replace("{advice}", _KEEP + f", or {_USE_EPOCHS}" * is_late), others)
         if optimizers:
@@ -105,7 +105,7 @@ class RestartReport:
             self._check_counters(scopes, script.place.number)
 
     def on_step(self, *, has_schedule: bool) -> None:
-        rate = next((one.get("lr") for one in getattr(self._inner, "param_groups", ())), None)
+        rate = next((group.get("lr") for group in getattr(self._inner, "param_groups", ())), None)
         rate = float(rate) if isinstance(rate, int | float) else 0.0  # A tensor would cost a wait.
         first, latest = (self._due.get("is_within") and self._due.get("rates")) or (0.0, 0.0)
         if rate == first != latest and not has_schedule:
@@ -118,8 +118,10 @@ class RestartReport:
         prints = job.get("prints", {})
         differing = self._prints.differing(scopes, prints).items()
         # A kept variable has moved on by this step, which the job has not taken.
-        unnamed = ((p, one) for p, one in differing if names_of({p: 0})[0] not in self._script.kept)
-        if anew := {path: one for path, one in unnamed if len({*prints[path][1:]}) > 1}:
+        unnamed = (
+            (p, value) for p, value in differing if names_of({p: 0})[0] not in self._script.kept
+        )
+        if anew := {path: value for path, value in unnamed if len({*prints[path][1:]}) > 1}:
             self.say(_OWN_LOADER, anew, verb="begins" if len(names_of(anew)) == 1 else "begin")
 
     def on_end(self) -> None:
@@ -136,8 +138,10 @@ class RestartReport:
 
     def _check_counters(self, scopes: Mapping[str, Any], loop: int) -> None:
         """A script that resumes by itself counts its epochs from another number than the job."""
-        values = {p: one for p, one in self._prints.values(scopes).items() if type(one) is int}
-        self._counts = self._counts or {path: (one, loop) for path, one in values.items()}
+        values = {
+            p: value for p, value in self._prints.values(scopes).items() if type(value) is int
+        }
+        self._counts = self._counts or {path: (value, loop) for path, value in values.items()}
         counts = {path: self._counts[path] for path in self._uneven & values.keys()}
         uneven = {p: n for p, (n, at) in counts.items() if values[p] - n == loop - at > 0}
         if uneven and self._script.counts_passes:

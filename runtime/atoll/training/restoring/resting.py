@@ -71,7 +71,7 @@ class RestingObjects:
         too_large, before = self._keep.too_large, self._digests
         self._digests = self._look(None if self.slices.count > 1 else too_large)
         self._resting = {
-            n: one for n, one in before.items() & self._digests.items() if n in too_large
+            n: digest for n, digest in before.items() & self._digests.items() if n in too_large
         }
         self.slices.compare(self._digests)
         self.downloads.clear()
@@ -128,7 +128,9 @@ class RestingObjects:
         if resting != self._served:
             self._attachments.clear(self._place)
             kept = self.capture(0, large=True, but=set(self._keep.names) - resting.keys())
-            self._served = {name: one for name, one in resting.items() if name in kept.objects}
+            self._served = {
+                name: digest for name, digest in resting.items() if name in kept.objects
+            }
             self._attachments.put(
                 self._place, replace(kept, resting=self._served).values(), kept.data
             )
@@ -169,7 +171,9 @@ class RestingObjects:
         if kept is None or not kept.resting:
             return kept
         session, self._own = self._session, None  # Its script may have run since.
-        source = next((one.id for one in session.view.members if one.island == kept.island), None)
+        source = next(
+            (member.id for member in session.view.members if member.island == kept.island), None
+        )
         if (lacking := self._lacking(kept.resting)) and source is not None:
             self._fetch(source, lambda values: bool(lacking & values.get("resting", {}).items()))
         same = dict(kept.resting.items() & self._own_digests().items())
@@ -209,4 +213,4 @@ class RestingObjects:
     def _look(self, names: Collection[str] | None) -> dict[str, str]:
         """Returns the digests of these large objects, or of all."""
         states = self._keep.large_states() if names is None or names else {}
-        return {n: digest_of(one) for n, one in states.items() if names is None or n in names}
+        return {n: digest_of(state) for n, state in states.items() if names is None or n in names}

@@ -124,7 +124,7 @@ class Accounting:
                 self._step_samples = own.work.samples / own.work.steps
             self.controller.close(reports, sent=staged.says.report, islands=len(exchanged.members))
             settled = replace(self.shares.settle(exchanged, heard), reports=reports)
-        self.targets.hear(one.report for one in heard)
+        self.targets.hear(metadata.report for metadata in heard)
         return settled
 
     def note_time(self, exchanged: Exchanged, *, knows_agreement: bool) -> None:
@@ -175,7 +175,9 @@ class Accounting:
             return False
         holders = self.shares.holders(self._shared.round)
         members = zip(exchanged.members, exchanged.notes, heard, strict=True)
-        reports = [one.report for peer, note, one in members if peer in holders and not note.late]
+        reports = [
+            metadata.report for peer, note, metadata in members if peer in holders and not note.late
+        ]
         return any(report is None or report.work.steps for report in reports)
 
     def _reports(
@@ -185,9 +187,11 @@ class Accounting:
         if not exchanged.notes:  # Without a collective, assume that all did as much as this island.
             return [staged.report] * len(exchanged.members) if staged.report else []
         shared, received = self._shared, []
-        for one, note, weight in zip(heard, exchanged.notes, exchanged.weights, strict=True):
-            if one.report is not None:
-                received.append(one.report if weight > 0 else replace(one.report, work=Work()))
+        for metadata, note, weight in zip(heard, exchanged.notes, exchanged.weights, strict=True):
+            if metadata.report is not None:
+                received.append(
+                    metadata.report if weight > 0 else replace(metadata.report, work=Work())
+                )
             elif weight > 0:  # The exchange carries no memos.
                 samples = note.trained * shared.has_data
                 received.append(RoundReport(work=Work(shared.script_steps, samples, samples)))

@@ -144,7 +144,7 @@ class AcceleratorMean:
         self._bus = Bus(device)
         self._scratch = torch.empty(size * self.is_encoded, dtype=torch.uint8, device=device)
         # These hold what is sent, the result and, if the accelerator sums, the contributions.
-        self._front = max((self._bytes_of(one) for one in self._exact), default=0)
+        self._front = max((self._bytes_of(exact) for exact in self._exact), default=0)
         count = 2 + self.is_encoded
         self._fronts = [pinned(self._front + size, dtype=dtype, on=pin) for _ in range(count)]
         self._on_host = [buffer[self._front :] for buffer in self._fronts]
@@ -212,7 +212,7 @@ class AcceleratorMean:
         )
         self._pieces = []
         outcome = handle.sum_with(lambda piece: self._sum(piece, own))
-        self._pieces = [one for one in self._pieces if one.weights == tuple(outcome.weights)]
+        self._pieces = [piece for piece in self._pieces if piece.weights == tuple(outcome.weights)]
         bounds = [at for piece in self._pieces for at in (piece.begin, piece.end)] or [0]
         self.summed = Summed(min(bounds), max(bounds), weight / (outcome.total_weight or 1))
         self.is_own = outcome.members == 1 and not self.rounds_alone
@@ -275,7 +275,7 @@ class AcceleratorMean:
             terms = None if piece is None else self._terms(piece, span)
             means.take_rounding(self.codec, terms, sent, rounded, left)
 
-        for piece in sorted(self._pieces, key=lambda one: one.begin):
+        for piece in sorted(self._pieces, key=lambda piece: piece.begin):
             span = slice(max(piece.begin, chunk.start), min(piece.end, chunk.stop))
             if span.start < span.stop:
                 take(slice(at, span.start), None)
@@ -292,7 +292,7 @@ class AcceleratorMean:
 
     def _sum(self, piece: Piece, own: Read) -> None:
         """Encodes the mean of a piece's contributions into its room."""
-        self._pieces = [one for one in self._pieces if one.core.run == piece.core.run]
+        self._pieces = [earlier for earlier in self._pieces if earlier.core.run == piece.core.run]
         if (exact := self._exact_now) is not None:
             piece = self._sum_exact(piece, BLOCK * exact.blocks(self.codec))
             if piece.begin == piece.end:

@@ -102,8 +102,10 @@ def take_answers(
         return
     answers, sites = _answers(heard), ledger.roster.sites
     roster = rosters.admitted(ledger.roster, _claims(members, answers), members)
-    roster = rosters.given_up(roster, [at for one in answers for at in one.get("given_up", ())])
-    if roster.last_round is None and any(one.get("stops") for one in answers):
+    roster = rosters.given_up(
+        roster, [at for answer in answers for at in answer.get("given_up", ())]
+    )
+    if roster.last_round is None and any(answer.get("stops") for answer in answers):
         roster = replace(roster, last_round=shared.round + 1 + ledger.lead)
     chosen = [roster.first_epoch, *(answer.get("first_epoch") for answer in answers)]
     if epochs := [epoch for epoch in chosen if epoch is not None]:
@@ -176,9 +178,13 @@ def _streams(shared: RoundState) -> Iterator[tuple[int, StreamPosition, list[Pee
 
 def _claims(members: Sequence[PeerId], answers: Sequence[Mapping[str, Any]]) -> dict[PeerId, Claim]:
     pairs = zip(members, answers, strict=False)
-    return {peer: rosters.claim_from_json(one["claim"]) for peer, one in pairs if one.get("claim")}
+    return {
+        peer: rosters.claim_from_json(answer["claim"])
+        for peer, answer in pairs
+        if answer.get("claim")
+    }
 
 
 def _answers(heard: Sequence[op_metadata.Metadata]) -> list[dict[str, Any]]:
     """Returns each member's answer. A late island sends none."""
-    return [json.loads(one.answer or b"{}") for one in heard]
+    return [json.loads(metadata.answer or b"{}") for metadata in heard]

@@ -91,11 +91,15 @@ class LedgerShares:
         plan = shared.progress_state.plan_of(shared.round + 1 + ledger.lead)
         slow = plan.changed.get(SPEEDS, {})
         pairs = zip(
-            members, (one.report.timing if one.report else None for one in heard), strict=False
+            members,
+            (metadata.report.timing if metadata.report else None for metadata in heard),
+            strict=False,
         )
-        speeds = {peer: slow[one.island] for peer, one in pairs if one and one.island in slow}
+        speeds = {
+            peer: slow[timing.island] for peer, timing in pairs if timing and timing.island in slow
+        }
         shared.assign_next_round(ledger, members, speeds)
-        memos = {peer: one.stream for peer, one in zip(members, heard, strict=False)}
+        memos = {peer: metadata.stream for peer, metadata in zip(members, heard, strict=False)}
         if ledger.roster is None:
             read = shared.stream.settle(memos, weights, members, late)
         else:

@@ -88,7 +88,7 @@ class Cuts:
                 taken[key] += len(item[1]) if leaf.iter_arrow else 1
                 yield item
 
-        keys = [identity_of(reader_of(one.leaf), one.leaf.kwargs) for one in files]
+        keys = [identity_of(reader_of(file.leaf), file.leaf.kwargs) for file in files]
         try:
             held = Counter(keys_of(trees.read_by(node.ex_iterable, counting), by_table, node.n))
         except Exception:
@@ -115,7 +115,7 @@ class Cuts:
 
     def interleaved(self, node: Node, sources: list[list[File]]) -> list[File]:
         """Returns the files that an epoch of `interleave_datasets` draws, some of them in part."""
-        counted = [_Counted(partial(self._counted, one), len(one), 8) for one in sources]
+        counted = [_Counted(partial(self._counted, source), len(source), 8) for source in sources]
         pieces = []
         for part, left in enumerate(_drawn(node, counted)):
             lengths = [*map(abs, counted[part].lengths)]
@@ -130,7 +130,7 @@ class Cuts:
     def _counted(self, files: list[File], begin: int, end: int, most: int) -> list[int]:
         wave = files[begin:end]
         lengths = self._ask(
-            [(self._numbers[one.serial], partial(self._count, one, most)) for one in wave]
+            [(self._numbers[file.serial], partial(self._count, file, most)) for file in wave]
         )
         for file, length in zip(wave, lengths, strict=True):
             if 0 <= length < most and _is_plain(file):  # A script's function may change.
@@ -154,7 +154,7 @@ class Cuts:
                     self._room = 0
                 yield item
 
-        last = max((at for at, one in enumerate(file.above) if _changes_length(one)), default=-1)
+        last = max((at for at, node in enumerate(file.above) if _changes_length(node)), default=-1)
         tree = trees.read_by(replace(file, above=file.above[: last + 1]).branch(), keeping)
         count = 0
         try:
@@ -229,7 +229,7 @@ def dealt(files: Sequence[File], slots: Sequence[int], count: int) -> list[list[
     further: list[File] = []
     for file in _spread(files):
         (shards[free[file.serial].pop()] if free[file.serial] else further).append(file)
-    heap = sorted((sum(one.length for one in own), at) for at, own in enumerate(shards))
+    heap = sorted((sum(counted.length for counted in own), at) for at, own in enumerate(shards))
     for file in further:
         length, at = heap[0]
         # A source that repeats would otherwise come more often towards the end of the pass.
@@ -240,7 +240,7 @@ def dealt(files: Sequence[File], slots: Sequence[int], count: int) -> list[list[
 
 def _spread(files: Sequence[File]) -> Iterator[File]:
     """Splits the files of an interleaved source that has too few for all islands to mix it in."""
-    pieces, rows = Counter(one.part for one in files), Counter[object]()
+    pieces, rows = Counter(file.part for file in files), Counter[object]()
     for file in files:
         rows[file.part] += file.length
     for file in files:
@@ -278,5 +278,5 @@ def _rows_in_footer(file: File) -> int | None:
         if is_whole and data.seek(0, 2) > _FOOTER_BYTES:
             footer = read_metadata(data)
             groups = arguments["row_groups_list"][0] or range(footer.num_row_groups)
-            return sum(int(footer.row_group(one).num_rows) for one in groups)
+            return sum(int(footer.row_group(group).num_rows) for group in groups)
     return None

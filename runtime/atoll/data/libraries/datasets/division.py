@@ -85,7 +85,7 @@ class Division:
             branches: Iterator[trees.Node] = map(File.branch, files_of(number, epoch))
             if self._heads is not None:
                 branches = (trees.read_by(b, partial(trees.through, self._heads)) for b in branches)
-            datasets = (dataset_of(self._data, one) for one in branches)
+            datasets = (dataset_of(self._data, branch) for branch in branches)
             # A state would not count the rows that are left out.
             return (
                 next(datasets)
@@ -119,7 +119,7 @@ class Division:
                 uncut = self._divided(own, Divider(mixes=self._readers.mixes))[index].files
                 count, slots = self.streams[index].count, [file.serial for file in uncut]
                 cuts = Cuts(
-                    survey, {one: at % count for at, one in enumerate(slots)}, self._lengths
+                    survey, {slot: at % count for at, slot in enumerate(slots)}, self._lengths
                 )
                 files = self._divided(own, Divider(mixes=self._readers.mixes, cuts=cuts))[
                     index
@@ -129,7 +129,7 @@ class Division:
                 f"epoch {own} of this stream cannot be divided as the first was: {error}"
             ) from error
         passes[epoch] = dealt(files, slots, count)
-        for old in [one for one in passes if one < read.start]:
+        for old in [earlier for earlier in passes if earlier < read.start]:
             del passes[old]
 
     def _divided(self, epoch: int, divider: Divider) -> list[Source]:
@@ -137,7 +137,10 @@ class Division:
         if trees.SHUFFLE not in map(kind_of, nodes_of(self._readers.tree)):
             return sources
         # A shuffle has put the files into an order that may differ between processes.
-        for files in (one.files for one in sources if self._readers.is_unseeded):
-            if len({one.key for one in files}) < len({one.identity for one in files}):
+        for files in (source.files for source in sources if self._readers.is_unseeded):
+            if len({file.key for file in files}) < len({file.identity for file in files}):
                 raise Undividable("this stream's files cannot be told apart")
-        return [replace(one, files=sorted(one.files, key=lambda file: file.key)) for one in sources]
+        return [
+            replace(source, files=sorted(source.files, key=lambda file: file.key))
+            for source in sources
+        ]

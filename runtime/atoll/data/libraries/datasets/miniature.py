@@ -65,7 +65,7 @@ def _miniature(data: IterableDataset, mixes: bool, heads: trees.Heads) -> Iterab
         return int(min(leaf.num_shards, _FILES + (leaf.num_shards - _FILES) % world))
 
     def files_in(node: Node) -> int:
-        return sum(files_of(one) for one in nodes_of(node) if kind_of(one) in trees.LEAVES)
+        return sum(files_of(below) for below in nodes_of(node) if kind_of(below) in trees.LEAVES)
 
     length = max(2, _ROWS // max(1, files_in(tree)))
 
@@ -88,7 +88,9 @@ def _shrink(leaf: Node, count: int, length: int, heads: trees.Heads) -> None:
     """Leaves a leaf `count` files of `length` rows."""
     real, by_table = copy.copy(leaf), bool(leaf.iter_arrow)
     leaf.kwargs = {k: v[:count] if isinstance(v, list) else v for k, v in leaf.kwargs.items()}
-    numbers = {identity_of(None, one): at for at, one in enumerate(trees.arguments_of(leaf))}
+    numbers = {
+        identity_of(None, arguments): at for at, arguments in enumerate(trees.arguments_of(leaf))
+    }
 
     def is_unread(arguments: dict[str, Any]) -> bool:
         return identity_of(trees.reader_of(real), arguments) not in heads
@@ -98,7 +100,7 @@ def _shrink(leaf: Node, count: int, length: int, heads: trees.Heads) -> None:
             with contextlib.suppress(Exception):  # The file's reader reports the error.
                 for key, item in trees.through(heads, real, arguments):
                     rows = (item.slice(at, 1) for at in range(len(item))) if by_table else [item]
-                    yield from ((key, one) for one in rows)
+                    yield from ((key, row) for row in rows)
 
     kinds = [*itertools.islice(first_rows(), _KINDS)]
 
@@ -106,9 +108,9 @@ def _shrink(leaf: Node, count: int, length: int, heads: trees.Heads) -> None:
         begin = length * numbers[identity_of(None, arguments)]
         rows = [kinds[at % len(kinds)] for at in range(begin, begin + length) if kinds]
         if by_table and rows:
-            table = pa.concat_tables([one for _, one in rows], promote_options="permissive")
+            table = pa.concat_tables([row for _, row in rows], promote_options="permissive")
             yield rows[0][0], table.combine_chunks()
         else:
-            yield from ((key, copy.deepcopy(one)) for key, one in rows)
+            yield from ((key, copy.deepcopy(row)) for key, row in rows)
 
     trees.set_reader(leaf, read)

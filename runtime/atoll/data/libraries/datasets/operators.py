@@ -87,7 +87,9 @@ class Divider:
         if kind in trees.BY_ROW:
             sources = below(node.ex_iterable)
             self._check_by_row(node, sources[0].files)
-            return [replace(one, files=[f.under(node) for f in one.files]) for one in sources]
+            return [
+                replace(source, files=[f.under(node) for f in source.files]) for source in sources
+            ]
         if kind == "InterleavedShardsExamplesIterable":  # Only a shuffle has this beneath it.
             has_lanes = not mixes and any(map(ends_at_a_row, nodes_of(node)))
             return below(node._interleave_shards() if has_lanes else node.ex_iterable)
@@ -96,16 +98,18 @@ class Divider:
             lanes = max(1, min(child.num_shards, getattr(child, "max_input_shards", 1)))
             return [  # Each lane has a copy of the buffers beneath it.
                 replace(
-                    one, buffer=node.buffer_size + lanes * one.buffer, lanes=max(lanes, one.lanes)
+                    source,
+                    buffer=node.buffer_size + lanes * source.buffer,
+                    lanes=max(lanes, source.lanes),
                 )
-                for one in below(child)
+                for source in below(child)
             ]
         if kind == REPEAT and mixes:
             return below(node.ex_iterable)
         if kind == REPEAT and (node.num_times or 0) > 0:
             return [joined(below(node.ex_iterable, is_top=False) * node.num_times)]
         if kind == "VerticallyConcatenatedMultiSourcesExamplesIterable":
-            return [joined([below(one, is_top=False)[0] for one in node.ex_iterables])]
+            return [joined([below(branch, is_top=False)[0] for branch in node.ex_iterables])]
         if kind == trees.SKIP:
             (source,) = below(node.ex_iterable, is_top=False)
             files = self._skipped(node, source, by_table and bool(node.iter_arrow))
@@ -116,7 +120,7 @@ class Divider:
             total = sum(weights)
             return [replace(s, weight=s.weight * w / total) for w, own in pairs for s in own if w]
         if interleaves(node):
-            parts = [below(one, is_top=False)[0] for one in node.ex_iterables]
+            parts = [below(branch, is_top=False)[0] for branch in node.ex_iterables]
             union = joined(parts)
             files = self._ended(node, parts) if ends_at_a_row(node) else union.files
             return [replace(union, files=files, buffer=max(1, union.buffer))]
@@ -185,10 +189,10 @@ class Divider:
     def _ended(self, node: Node, parts: list[Source]) -> list[File]:
         """Returns the files of an `interleave_datasets`, as far as its epoch draws from them."""
         chances = getattr(node, "probabilities", [1.0])
-        if self._mixes or any(one.buffer for one in parts) or not all(chances):
+        if self._mixes or any(part.buffer for part in parts) or not all(chances):
             raise Undividable(ENDS_AT_A_ROW)
         if self._cuts is not None:
-            return self._cuts.interleaved(node, [one.files for one in parts])
+            return self._cuts.interleaved(node, [part.files for part in parts])
         self.choices += [*map(float, chances), *_seeds_of(node)]
         return joined(parts).files
 
@@ -204,7 +208,7 @@ def _is_by_row(node: Node, first: Node) -> bool:
 
     def results(times: int, size: int) -> list[bytes]:
         leaf = library.ArrowExamplesIterable if node.iter_arrow else library.ExamplesIterable
-        rows = leaf(lambda: (one for _ in range(times) for one in copy.deepcopy(items)), {})
+        rows = leaf(lambda: (item for _ in range(times) for item in copy.deepcopy(items)), {})
         tried = trees.over(node, library.RebatchedArrowExamplesIterable(rows, size))
         tried.batch_size = size
         with seeded(0):
@@ -231,11 +235,11 @@ def ends_at_a_row(node: Node) -> bool:
 
 
 def _seeds_of(tree: Node) -> list[object]:
-    generators = (getattr(one, "generator", None) for one in nodes_of(tree))
-    return [one.bit_generator.state for one in generators if one is not None]
+    generators = (getattr(node, "generator", None) for node in nodes_of(tree))
+    return [generator.bit_generator.state for generator in generators if generator is not None]
 
 
 def joined(sources: list[Source]) -> Source:
-    files = [file for one in sources for file in one.files]
-    most = max(sources, key=lambda one: one.buffer, default=Source([]))
+    files = [file for source in sources for file in source.files]
+    most = max(sources, key=lambda source: source.buffer, default=Source([]))
     return replace(most, files=files)

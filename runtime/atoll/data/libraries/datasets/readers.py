@@ -42,7 +42,7 @@ class Readers:
         if is_own and "StepExamplesIterable" in map(kind_of, nodes_of(self._prepared(split, 0))):
             self.splits = [None]  # They take its rows in turns.
         self.mixes = not reading.counts_passes
-        if sum(one.num_shards for one in nodes if kind_of(one) in trees.LEAVES) < _MANY_FILES:
+        if sum(node.num_shards for node in nodes if kind_of(node) in trees.LEAVES) < _MANY_FILES:
             if any(map(operators.ends_at_a_row, nodes)):
                 raise Undividable(operators.ENDS_AT_A_ROW)
             self.mixes &= not any(map(operators.interleaves, nodes))
@@ -59,8 +59,8 @@ class Readers:
         is_cast = data._formatting or (data.features and tree.features != data.features)
         roots = [tree] if self.is_constant else [*self._trees(epoch)]
         by_table = bool(is_cast and tree.iter_arrow)
-        found = [divider.sources(one, by_table=by_table, is_top=len(roots) == 1) for one in roots]
-        return found[0] if len(found) == 1 else [operators.joined([one for (one,) in found])]
+        found = [divider.sources(root, by_table=by_table, is_top=len(roots) == 1) for root in roots]
+        return found[0] if len(found) == 1 else [operators.joined([source for (source,) in found])]
 
     def _prepared(self, split: object, epoch: int) -> Node:
         """Up to 4.5 the seed of the files' order is not in the tree, but in `_shuffling`."""

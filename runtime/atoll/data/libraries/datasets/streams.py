@@ -28,10 +28,10 @@ def sources_of(
         from atoll.data.libraries.datasets.division import Division  # It imports those names.
 
         division = Division(data, reading)
-        if reading.is_whole and sum(one.count for one in division.streams) > 1:
+        if reading.is_whole and sum(stream.count for stream in division.streams) > 1:
             raise Undividable("the job has begun without dividing this stream's files")
     except Undividable as error:
         return (whole.as_one(data, reading, str(error)),), (1.0,)
     division.streams[0].whole = lambda: whole.as_one(data, reading, "")
-    total = sum(one.weight for one in division.uncut)
-    return division.streams, [one.weight / total for one in division.uncut]
+    total = sum(stream.weight for stream in division.uncut)
+    return division.streams, [stream.weight / total for stream in division.uncut]

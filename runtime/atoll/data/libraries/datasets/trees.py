@@ -64,17 +64,19 @@ class File:
         node, kept = copy.copy(self.leaf), self.kept
         if kept is not None:
             node = read_by(node, lambda *_: map(pickle.loads, kept))
-        for one in self.above:
-            node = over(one, node)
+        for operator in self.above:
+            node = over(operator, node)
         return node
 
     @property
     def key(self) -> str:
         """The same in every process: the file's path, or whatever else tells it from the others."""
         values = _sharded(self.leaf.kwargs)
-        plain = [one for one in values if isinstance(one, str | os.PathLike | int | tuple | dict)]
-        tables = [one.with_format("arrow") for one in values if hasattr(one, "with_format")]
-        return repr([*map(str, plain), *((len(one), one[:2].to_pylist()) for one in tables)])
+        plain = [
+            value for value in values if isinstance(value, str | os.PathLike | int | tuple | dict)
+        ]
+        tables = [value.with_format("arrow") for value in values if hasattr(value, "with_format")]
+        return repr([*map(str, plain), *((len(table), table[:2].to_pylist()) for table in tables)])
 
     @property
     def functions(self) -> tuple[int, ...]:
@@ -90,8 +92,8 @@ class File:
     def path(self) -> str:
         """The file's path or URL, or "". A generator's arguments may be samples instead."""
         values = _sharded(self.leaf.kwargs)
-        texts = (str(one) for one in values if isinstance(one, str | os.PathLike))
-        return next((one for one in texts if self.leaf.iter_arrow or os.path.exists(one)), "")
+        texts = (str(value) for value in values if isinstance(value, str | os.PathLike))
+        return next((text for text in texts if self.leaf.iter_arrow or os.path.exists(text)), "")
 
 
 def kind_of(node: object) -> str:
@@ -133,7 +135,7 @@ def identity_of(read: Any, arguments: dict[str, Any]) -> object:
 
 
 def _sharded(arguments: dict[str, Any]) -> list[Any]:
-    return [one[0] for one in arguments.values() if isinstance(one, list) and one]
+    return [value[0] for value in arguments.values() if isinstance(value, list) and value]
 
 
 def is_unseeded(node: Node) -> bool:
@@ -224,7 +226,7 @@ def selecting(keeps: Callable[[int], object]) -> Node:
 
     class Selecting(SkipExamplesIterable):
         def __iter__(self) -> Iterator[Any]:
-            return (one for at, one in enumerate(self.ex_iterable) if keeps(at))
+            return (row for at, row in enumerate(self.ex_iterable) if keeps(at))
 
         def _iter_arrow(self) -> Iterator[Any]:
             begin = 0
@@ -253,7 +255,9 @@ def keys_of(tree: Node, by_table: bool, most: int | None = None) -> list[bytes]:
 
     tree._init_state_dict()
     if by_table and tree.iter_arrow:
-        batches = (one for _, table in tree.iter_arrow() for one in table.to_batches(TRIED_ROWS))
+        batches = (
+            batch for _, table in tree.iter_arrow() for batch in table.to_batches(TRIED_ROWS)
+        )
         rows = (row for batch in batches for row in batch.to_pylist())
     else:
         rows = (row for _, row in tree)

@@ -33,7 +33,7 @@ def as_one(data: IterableDataset, reading: Reading, why: str) -> Adapted:
     """`why` says what prevents a division by files."""
     is_open = all(hasattr(data, name) for name in _COPIED)
     tree, epochs = trees.seeded(data) if is_open else None, dict[int, int]()
-    shuffles = [one for one in nodes_of(tree) if kind_of(one) == trees.SHUFFLE]
+    shuffles = [node for node in nodes_of(tree) if kind_of(node) == trees.SHUFFLE]
 
     def rows(epoch: int) -> Iterable[object]:
         if is_open:
@@ -42,8 +42,10 @@ def as_one(data: IterableDataset, reading: Reading, why: str) -> Adapted:
             dataset._prepare_ex_iterable_for_iteration()
         else:
             dataset = object.__new__(type(data))
-            for name, one in vars(data).items():  # Its dictionaries are settings and shared caches.
-                vars(dataset)[name] = one if isinstance(one, dict) else copy.deepcopy(one)
+            for name, value in vars(
+                data
+            ).items():  # Its dictionaries are settings and shared caches.
+                vars(dataset)[name] = value if isinstance(value, dict) else copy.deepcopy(value)
         dataset.set_epoch(epochs.get(epoch, 0))
         return dataset if is_open and not shuffles else _Stateless(dataset)
 
@@ -88,8 +90,8 @@ def epoch_of(data: IterableDataset, reading: Reading, epoch: int, read: range) -
 def code_of(data: IterableDataset) -> list[object]:
     """Returns the script's functions in a stream, with their arguments."""
     nodes = [*nodes_of(vars(data).get("_ex_iterable"))]
-    found = (*map(trees.function_of, nodes), *(getattr(one, "fn_kwargs", None) for one in nodes))
-    return [*{id(one): one for one in found if one}.values()]
+    found = (*map(trees.function_of, nodes), *(getattr(node, "fn_kwargs", None) for node in nodes))
+    return [*{id(options): options for options in found if options}.values()]
 
 
 class _Stateless:

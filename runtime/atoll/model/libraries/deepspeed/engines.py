@@ -26,5 +26,5 @@ def has_copies(model: torch.nn.Module) -> bool:
 
 
 def with_partitions(module: torch.nn.Module) -> object:
-    is_sharded = any(hasattr(one, "ds_tensor") for one in module.parameters())
+    is_sharded = any(hasattr(parameter, "ds_tensor") for parameter in module.parameters())
     return zero.Partitions(module) if is_sharded else module

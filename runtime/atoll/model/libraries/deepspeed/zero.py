@@ -51,14 +51,16 @@ def is_copy(parameter: torch.Tensor) -> bool:
 
 def engine_of(model: torch.nn.Module, inner: object, engines: Sequence[Any]) -> Any:
     """Returns the engine in which `inner` trains the model, or None. Raises MisuseError."""
-    trained = {id(one): one for one in model.parameters() if one.requires_grad}
+    trained = {
+        id(parameter): parameter for parameter in model.parameters() if parameter.requires_grad
+    }
     engines = [
-        one
-        for one in engines
-        if vars(one).get("basic_optimizer") is not None
-        and not trained.keys().isdisjoint(map(id, one.module.parameters()))
+        engine
+        for engine in engines
+        if vars(engine).get("basic_optimizer") is not None
+        and not trained.keys().isdisjoint(map(id, engine.module.parameters()))
     ]
-    own = next((one for one in engines if _inner_of(one) is inner), None)
+    own = next((engine for engine in engines if _inner_of(engine) is inner), None)
     if own is None and (engines or any(map(is_copy, trained.values()))):
         raise MisuseError(
             f"DeepSpeed trains this model, and no engine was found that steps it with this "
@@ -66,7 +68,7 @@ def engine_of(model: torch.nn.Module, inner: object, engines: Sequence[Any]) -> 
         )
     if own is not None:
         others = trained.keys() - {*map(id, own.module.parameters())}
-        if any(not others.isdisjoint(map(id, one.module.parameters())) for one in engines):
+        if any(not others.isdisjoint(map(id, engine.module.parameters())) for engine in engines):
             raise MisuseError(
                 "several DeepSpeed engines train this model, and a method takes one; put all that "
                 "is trained into one engine"
@@ -99,9 +101,9 @@ class Zero(Weights):
         places = [place for flat in self._flats for place in flat.places]
         mastered = {id(place.parameter) for place in places}
         self._flats_without_master = [
-            Flat(one.ds_tensor, -1, [_partition(one, 0)])
-            for one in model.parameters()
-            if hasattr(one, "ds_tensor") and id(one) not in mastered
+            Flat(parameter.ds_tensor, -1, [_partition(parameter, 0)])
+            for parameter in model.parameters()
+            if hasattr(parameter, "ds_tensor") and id(parameter) not in mastered
         ]
         self._places = places + [flat.places[0] for flat in self._flats_without_master]
         self._by_id = {id(place.parameter): place for place in self._places}
@@ -128,11 +130,13 @@ class Zero(Weights):
             for name, parameter in module._parameters.items()
             if (place := self._by_id.get(id(parameter))) and place.begin is not None
         }
-        return {name: [Segment(name, one, 0, 0, math.prod(one))] for name, one in shapes.items()}
+        return {
+            name: [Segment(name, shape, 0, 0, math.prod(shape))] for name, shape in shapes.items()
+        }
 
     def begins_step(self) -> bool:
         """ZeRO 1 to 3 call the optimizer once for each flat tensor."""
-        stepped = (one for group in self.inner.param_groups for one in group["params"])
+        stepped = (parameter for group in self.inner.param_groups for parameter in group["params"])
         return not self._flats or next(stepped, None) is self._flats[0].tensor
 
     def meet(self) -> None:
@@ -174,15 +178,19 @@ class Zero(Weights):
         """Rounds and sends only these, so that a round's fragments move each weight once."""
         views, own = {id(weights): view for weights, view in rows}, list[Span]()
         if not self._is_divided:
-            return partial(_round_places, [one for one in self._places if id(one.weights) in views])
+            return partial(
+                _round_places, [place for place in self._places if id(place.weights) in views]
+            )
         for number, flat in enumerate(self._flats):
-            written = (views[id(one.weights)] for one in flat.places if id(one.weights) in views)
+            written = (
+                views[id(place.weights)] for place in flat.places if id(place.weights) in views
+            )
             first = int(flat.tensor.storage_offset())
             for at, numel in sorted((int(x.storage_offset()) - first, x.numel()) for x in written):
                 if numel:
                     begin = own.pop()[1] if own and own[-1][::2] == (number, at) else at
                     own.append((number, begin, at + numel))
-        touched = {at for at, one in enumerate(self._places) if id(one.weights) in views}
+        touched = {at for at, place in enumerate(self._places) if id(place.weights) in views}
         every: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(every, (own, touched), self._barriers)
         spans, places = zip(*every, strict=True)
@@ -207,10 +215,16 @@ class Zero(Weights):
         """ZeRO-3 gathers for each pass, apart from the small parameters that stay whole. After a
         step, only those need to be renewed among the `parameters` that were written."""
         optimizer = self._optimizer
-        whole = [one for one in parameters or () if one.ds_status.name != "NOT_AVAILABLE"]
+        whole = [
+            parameter
+            for parameter in parameters or ()
+            if parameter.ds_status.name != "NOT_AVAILABLE"
+        ]
         is_after_step = parameters is not None and all(
-            one.ds_persist and one.ds_status.name == "AVAILABLE" and not one.ds_active_sub_modules
-            for one in whole
+            parameter.ds_persist
+            and parameter.ds_status.name == "AVAILABLE"
+            and not parameter.ds_active_sub_modules
+            for parameter in whole
         )
         if not is_after_step:
             optimizer.checkpoint_event_prologue()  # frees all gathered parameters
@@ -288,11 +302,13 @@ def _flats_of(engine: Any) -> Iterator[Flat]:
         for number, (parameters, rounded) in enumerate(zip(groups, memory, strict=True)):
             masters = inner.param_groups[number]["params"]
             if rounded is parameters:
-                for master, one in zip(masters, parameters, strict=True):
-                    yield Flat(master, number, [Place(one, one.shape, 0, one.numel())])
+                for master, trained in zip(masters, parameters, strict=True):
+                    yield Flat(master, number, [Place(trained, trained.shape, 0, trained.numel())])
             elif isinstance(rounded, list):
                 own = rounded[dist.get_rank(optimizer.real_dp_process_group[number])]
-                yield Flat(masters[0], number, [_overlap(one, own) for one in parameters])
+                yield Flat(
+                    masters[0], number, [_overlap(parameter, own) for parameter in parameters]
+                )
             else:
                 whole = [Place(x, x.shape, x.storage_offset(), x.numel()) for x in parameters]
                 yield Flat(masters[0], number, whole)
@@ -323,7 +339,7 @@ class Partitions:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         state = self._module.state_dict(keep_vars=True)
-        return {name: getattr(one, "ds_tensor", one).data for name, one in state.items()}
+        return {name: getattr(tensor, "ds_tensor", tensor).data for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         for name, own in self.state_dict().items():

@@ -84,7 +84,7 @@ class ByParameter:
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         return [
-            group | {"params": [one.weights for _, _, one in self._numbered(number)]}
+            group | {"params": [place.weights for _, _, place in self._numbered(number)]}
             for number, group in enumerate(self.groups)
         ]
 
@@ -100,12 +100,12 @@ class ByParameter:
         state: dict[Any, dict[str, Any]] = {}
         for index, flat, place in self._numbered():
             own = self._inner.state.get(flat.tensor, {})
-            if not all(_is_number(one) or _is_like(one, flat.tensor) for one in own.values()):
+            if not all(_is_number(value) or _is_like(value, flat.tensor) for value in own.values()):
                 state[self._key_of(flat)] = own
             elif own:
                 state[index] = {
-                    key: place.located(place.of(one)) if _is_like(one, flat.tensor) else one
-                    for key, one in own.items()
+                    key: place.located(place.of(value)) if _is_like(value, flat.tensor) else value
+                    for key, value in own.items()
                 }
         groups = [
             group | {"params": [index for index, _, _ in self._numbered(number)]}
@@ -116,7 +116,9 @@ class ByParameter:
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Raises ValueError if it does not fit."""
         state, groups = saved["state"], self.state_dict()["param_groups"]
-        if [one["params"] for one in saved["param_groups"]] != [one["params"] for one in groups]:
+        if [group["params"] for group in saved["param_groups"]] != [
+            group["params"] for group in groups
+        ]:
             raise ValueError("its parameter groups are not those of the saved optimizer")
         is_unsplit = any(isinstance(key, str) for key in state)
         if is_unsplit and not any(self._key_of(flat) in state for flat in self._flats):

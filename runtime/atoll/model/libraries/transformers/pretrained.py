@@ -87,7 +87,7 @@ def write_adapter(
     model.peft_config[name].base_model_name_or_path = (
         os.path.abspath(base.name) if base.name and os.path.isdir(base.name) else base.name
     )
-    embeddings = {id(one.weight) for one in _embeddings(model.get_base_model())}
+    embeddings = {id(layer.weight) for layer in _embeddings(model.get_base_model())}
     tensors = tensors_of(model)
     has_embeddings = grows or any(
         id(tensors[key]) in embeddings and ".modules_to_save." not in key for key in trained.tensors
@@ -100,7 +100,9 @@ def write_adapter(
         (folder / name).rmdir()
     wanted = trained.tensors
     if config.is_prompt_learning:  # peft stores the prompt, and not the network that computes it.
-        wanted = {key: one for key, one in wanted.items() if not key.startswith("prompt_encoder.")}
+        wanted = {
+            key: tensor for key, tensor in wanted.items() if not key.startswith("prompt_encoder.")
+        }
         prompt = model.eval().get_prompt_embedding_to_save(name)
         wanted[f"prompt_encoder.{name}.embedding.weight"] = prompt
     del model, tensors
@@ -161,7 +163,7 @@ def library_calls() -> Iterator[None]:
 
 def _frozen_dtype(trained: Trained) -> torch.dtype:
     """Returns the dtype in which the base loses nothing that the job had."""
-    dtypes = {one.dtype for each in trained.frozen.values() for one in each if one.digest}
+    dtypes = {part.dtype for each in trained.frozen.values() for part in each if part.digest}
     return dtypes.pop() if dtypes in ({torch.bfloat16}, {torch.float16}) else torch.float32
 
 
@@ -169,7 +171,7 @@ def _embeddings(model: Any) -> list[Any]:
     """Returns the input and the output embedding, as far as the model has them."""
     with contextlib.suppress(NotImplementedError):
         both = (model.get_input_embeddings(), model.get_output_embeddings())
-        return [one for one in both if hasattr(one, "weight")]
+        return [layer for layer in both if hasattr(layer, "weight")]
     return []
 
 
@@ -184,7 +186,7 @@ def _merged(model: Any) -> Any:
 
 def _save_model(model: Any, blueprint: Blueprint, folder: Path) -> None:
     # Other programs would drop an untied head. In T5 the setting also scales the output.
-    is_untied = len({id(one.weight) for one in _embeddings(model)}) == 2
+    is_untied = len({id(layer.weight) for layer in _embeddings(model)}) == 2
     if is_untied and not model.config.is_encoder_decoder:
         model.config.tie_word_embeddings = False
     model._weight_conversions = None  # the architecture's usual names, not those of an old base

@@ -96,7 +96,7 @@ class Blueprint:
         return model, absent
 
     def _dequantized(self, model: Any) -> Any:
-        if not any(hasattr(one, "__tensor_flatten__") for one in model.parameters()):
+        if not any(hasattr(parameter, "__tensor_flatten__") for parameter in model.parameters()):
             model.dequantize()
         plain, tensors = self.empty(), tensors_of(model)
         for names in _aliases(plain):

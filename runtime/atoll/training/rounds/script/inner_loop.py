@@ -59,7 +59,9 @@ class InnerLoop:
         self.optimizers: list[torch.optim.Optimizer] = []
         """All that step the model."""
         if self._is_first:
-            self.optimizers = [part for one in (inner, *others) for part in parts_of(one)]
+            self.optimizers = [
+                part for optimizer in (inner, *others) for part in parts_of(optimizer)
+            ]
             self._watch_edits_of(*self.optimizers)
             copies.constraints.take_bounds_from(
                 lambda: shared.attached.bounds.bounds if shared.progress_state.rules > 1 else None

@@ -189,7 +189,9 @@ class PastSteps:
                 table = StepTable(
                     marks=[[*map(mark_of, entry.digests)] for entry in before],
                     unread=unread,
-                    pieces=[(next(offsets), len(one), digest(bytes_of(one))) for one in pieces],
+                    pieces=[
+                        (next(offsets), len(piece), digest(bytes_of(piece))) for piece in pieces
+                    ],
                     codec=codec,
                     changed=dict(changed),
                 )

@@ -60,7 +60,7 @@ def fill_groups(
 
 def _in_model(name: str, layout: Layout) -> torch.Tensor:
     """Returns the present values of a tensor of this process's vectors."""
-    fragment = layout.fragments[next(n for n, one in enumerate(layout.groups) if name in one)]
+    fragment = layout.fragments[next(n for n, group in enumerate(layout.groups) if name in group)]
     fragment.gather(flat := torch.empty(fragment.numel, dtype=torch.float32, device="cpu"))
     return fragment.named(flat)[name]
 

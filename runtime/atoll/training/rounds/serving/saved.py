@@ -125,7 +125,7 @@ class SavedRounds(SavedState):
         remote.read(self._model.parameters())
         named, trained = parameters_of(self._model).items(), self._layout.trained
         parameters = {
-            n: data_of(one) for n, one in sorted(named, key=lambda x: x[0] not in trained)
+            n: data_of(tensor) for n, tensor in sorted(named, key=lambda x: x[0] not in trained)
         }
         counts = self._tally.checkpoint_tensor(self.round)
         return {**parameters, "since their exchange": counts, **tensors}

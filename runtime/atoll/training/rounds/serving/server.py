@@ -154,7 +154,7 @@ class StateServer:
         ledger = self.shared.ledger
         shares = ledger.shares if round_ == self.shared.round else ledger.ahead
         if self.shared.stream.is_open:
-            readers = (one for source in self.shared.stream.sources for one in source.readers)
+            readers = (reader for source in self.shared.stream.sources for reader in source.readers)
             return {share.peer for share in shares} - {r.reader_id[0] for r in readers if r.items}
         is_open = ledger.plan is not None and (ledger.roster is None or ledger.roster.is_called)
         return {share.peer for share in shares if is_open and not share.spans}

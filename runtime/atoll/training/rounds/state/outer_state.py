@@ -152,7 +152,7 @@ class OuterState:
         need, or allocates new ones."""
         with self._lock:
             retired = self._retired[fragment]
-            old = next((one for one in retired if not one.device_leases), None)
+            old = next((buffer for buffer in retired if not buffer.device_leases), None)
             if old is None:
                 return self._zeros(fragment, self._device)
             retired.remove(old)
@@ -177,7 +177,7 @@ class OuterState:
         with self._lock:
             ahead = [buffer for buffer in self._older if buffer.is_ahead]
             kept = ahead[max(0, len(ahead) - keep) :]
-            evicted, self._older = [one for one in self._older if one not in kept], kept
+            evicted, self._older = [buffer for buffer in self._older if buffer not in kept], kept
             for buffer in evicted:
                 buffer.evict()
 
@@ -313,7 +313,7 @@ class OuterState:
 
     def manifest(self, op_number: int, values: dict[str, Any]) -> Manifest:
         """Returns the manifest of the current state, computing any missing digests."""
-        entries = [entry for one in range(len(self.current)) for entry in self.entries_of(one)]
+        entries = [entry for at in range(len(self.current)) for entry in self.entries_of(at)]
         self._persist(self.current)
         return Manifest(op_number=op_number, values=self.values(values), tensors=tuple(entries))
 
@@ -373,7 +373,9 @@ class OuterState:
         an accelerator."""
         lease = Lease()
         with self._lock:
-            lent = [(at, one) for at, one in enumerate(self.current) if fragment in (None, at)]
+            lent = [
+                (at, buffer) for at, buffer in enumerate(self.current) if fragment in (None, at)
+            ]
             for _, buffer in lent:
                 buffer.count_lease(1, host_only=host_only)
         self.write_back(may_defer=True)

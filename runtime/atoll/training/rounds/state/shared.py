@@ -107,7 +107,9 @@ class RoundState(JobState):
             in_chunks=in_chunks,
         )
         """The accelerator that computes with the state, or None for the host."""
-        self.scratch = VectorPool(lambda: self.empty(max(one.numel for one in layout.fragments)))
+        self.scratch = VectorPool(
+            lambda: self.empty(max(fragment.numel for fragment in layout.fragments))
+        )
         self.layout, self.fragments, self.kinds = layout, len(layout.fragments), kinds
         self.siblings = -(-session.shards // session.sibling.processes)
         """The peers that this process runs, which share its memory and its accelerator."""
