@@ -45,6 +45,8 @@ _CHANCE = 2.5
 """A random loss hardly ever misses itself by this many times its usual difference."""
 _SHIFTS = (0.0, 1.0, -1.0)
 """The pattern has the size of a normalized activation. A clamp may hide one of its signs."""
+_FEW = 4
+"""So many samples show whether the pattern makes an exact loss compare them."""
 
 Run = Callable[[Any, float], None]
 """Takes a batch, and the part of a whole one that it is. Raises `Reached` with the loss."""
@@ -124,9 +126,11 @@ def checked(model: torch.nn.Module, data: TrainerData, trial: Trial, *holders: o
 
 def _exact(losses: Losses) -> Verdict | None:
     """Tries unequal parts, one of which is a single sample."""
-    ends = sorted({0, 1, 1 + losses.size // 3, losses.size})
+    tried = []
     try:
-        tried = [losses.compared(at, ends, shift) for at, shift in enumerate(_SHIFTS)]
+        for at, shift in enumerate(_SHIFTS):
+            size = min(losses.size, _FEW) if shift else losses.size
+            tried.append(losses.compared(at, sorted({0, 1, 1 + size // 3, size}), shift))
     except _Fails:
         return None
     rule = _best_rule(tried, losses.rounding)
@@ -194,7 +198,7 @@ class Losses:
         self._load = batch_parts(data.holders[0], data.arguments)
         self._shift, self._seed = 0.0, 0
         self._has_gradients = self._has_raised = self.is_shifted = False
-        self._wholes: dict[tuple[int, float], _Part] = {}
+        self._wholes: dict[tuple[int, int, float], _Part] = {}
         self._dtypes = {parameter.dtype for parameter in model.parameters()}
         for layer in model.modules():
             if not layer._modules and any(own.requires_grad for own in layer.parameters()):
@@ -209,11 +213,11 @@ class Losses:
         """Returns the first batch's loss. A few losses need autograd even for their value."""
         self._run = prepare(False)
         try:
-            self._wholes[0, 0.0] = self.of(0, 0, self.size)
+            self._wholes[0, self.size, 0.0] = self.of(0, 0, self.size)
         except _Fails:
             self._run, self._has_gradients = prepare(True), True
-            self._wholes[0, 0.0] = self.of(0, 0, self.size)
-        return self._wholes[0, 0.0]
+            self._wholes[0, self.size, 0.0] = self.of(0, 0, self.size)
+        return self._wholes[0, self.size, 0.0]
 
     def end(self) -> None:
         """A whole pass resets what FSDP and ZeRO-3 have left open in one that has raised."""
@@ -223,11 +227,11 @@ class Losses:
 
     def compared(self, number: int, ends: Sequence[int], shift: float) -> _Comparison:
         self._shift, self._seed = shift, self._seed + 1
-        if (number, shift) not in self._wholes:
-            self._wholes[number, shift] = self.of(number, 0, self.size)
+        if (whole := (number, ends[-1], shift)) not in self._wholes:
+            self._wholes[whole] = self.of(number, 0, ends[-1])
         self._seed += 1
         parts = [self.of(number, *span) for span in pairwise(ends)]
-        return _Comparison(self._wholes[number, shift], parts)
+        return _Comparison(self._wholes[whole], parts)
 
     def of(self, number: int, begin: int, end: int, weight: float = 0.0) -> _Part:
         """Returns the same on all processes. Raises _Fails."""
