@@ -65,7 +65,7 @@ class Quieting:
 
     Attributes:
         kept, added: Before the step, exp_avg_sq becomes kept * exp_avg_sq + added * exp_avg^2.
-        values: Replaces the group's `betas` and `eps`.
+        values: Replaces the group's `betas`, `eps` and `weight_decay`.
         lr_factor: Undoes the bias correction of that beta2, and applies that of the script's.
     """
 
@@ -132,7 +132,9 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
                 factor *= 1 - float(beta1) ** step.since_empty
     # A lone island trains like a plain loop, and may resume within a round.
     pulse = _pulse(gain, step) if step.is_coarse and gain < 1 and step.islands > 1 else 1.0
-    quieting = _quieting({**group, **values}, step, share, fresh) if share and share < 1 else None
+    quieting = None
+    if share and share < 1:
+        quieting = _quieting({**group, **values}, step, share, fresh, is_decoupled=is_decoupled)
     return Applied(lr_factor=factor, values=values, fresh=fresh, pulse=pulse, quieting=quieting)
 
 
@@ -143,7 +145,9 @@ def _has_momentum(group: Mapping[str, Any]) -> bool:
     return False
 
 
-def _quieting(group: Mapping[str, Any], step: Step, share: float, fresh: float) -> Quieting:
+def _quieting(
+    group: Mapping[str, Any], step: Step, share: float, fresh: float, *, is_decoupled: bool
+) -> Quieting:
     """Feeds the second moment with a mix of two squares, the gradient's and the momentum's.
 
     Both have the square of the mean gradient. Of an island's noise the first has all, and the
@@ -155,7 +159,7 @@ def _quieting(group: Mapping[str, Any], step: Step, share: float, fresh: float) 
     steady_noise = (1 - slow) / (1 + slow)
     newest = max(_LEAST_NEWEST, (share - steady_noise) / (1 - steady_noise))
     share, slower = newest + (1 - newest) * steady_noise, 1 - newest * (1 - beta2)
-    kept, added = 1.0, 0.0
+    kept, added, is_guess = 1.0, 0.0, not taken
     # Sums of four steps would round otherwise than those of a bf16 Adam do.
     is_each = taken < _YOUNG_STEPS or step.is_coarse
     if taken and (steps := 1 if is_each else _STRIDE * (taken % _STRIDE == 1)):
@@ -164,17 +168,23 @@ def _quieting(group: Mapping[str, Any], step: Step, share: float, fresh: float) 
         # A young momentum has more noise. So it also replaces some of the earlier squares.
         weight = newest * (1 - share) / (share - noise) if noise < share else math.inf
         replaced = (1 - beta2) * (newest + weight - 1) / (1 - beta2**taken)
-        if replaced > _MOST_REPLACED * beta2:  # The first gradients are taken for noise.
+        if is_guess := replaced > _MOST_REPLACED * beta2:  # Signal and noise still look alike.
             weight, replaced = (share - newest) / noise, 0.0
         each = (beta2 - replaced) / slower
         kept, added = each**steps, (1 - beta2) * weight / filled**2 / slower
         added *= math.fsum(each**later for later in range(steps))
     bias = (1 - beta2 ** (taken + 1)) / (1 - slower ** (taken + 1))
     bias = bias if group.get("bias_correction", True) else 1.0
-    # A compiled step is compiled anew for each eps, so it has few values.
-    eps = group["eps"] * math.sqrt(2 ** round(math.log2(bias)))
-    values = {"betas": (beta1, slower), "eps": eps}
-    return Quieting(kept=kept, added=added, values=values, lr_factor=math.sqrt(bias))
+    # The first gradients are taken for noise, which makes the steps of a pure signal up to
+    # 1 / sqrt(share) times too long. This factor divides that error between signal and noise.
+    factor = math.sqrt(bias) * (share**0.25 if is_guess else 1.0)
+    # A step with a tensor as its rate may be compiled, anew for each eps and decay. Few values do.
+    rough = math.sqrt(2 ** round(math.log2(bias)))
+    values = {"betas": (beta1, slower), "eps": group["eps"] * rough}
+    if is_decoupled and group.get("weight_decay"):
+        is_number = isinstance(group["lr"], float)
+        values["weight_decay"] = group["weight_decay"] / (factor if is_number else rough)
+    return Quieting(kept=kept, added=added, values=values, lr_factor=factor)
 
 
 def _pulse(gain: float, step: Step) -> float:

@@ -61,6 +61,30 @@ def test_the_mean_step_has_the_length_of_the_whole_batchs_however_strong_the_sig
         assert own.param_groups[0] | {"params": 0} == inner.param_groups[0] | {"params": 0}
 
 
+@pytest.mark.parametrize("islands", [2, 4, 8])
+def test_the_first_steps_miss_by_little_for_pure_signal_and_for_pure_noise(islands):
+    """A recipe without a warm-up takes these steps at its full learning rate."""
+    gradients = gradients_of([1 / islands] * islands, steps=10)
+    alone, _ = moves_of(sum(gradients) / islands)
+    mean = sum(moves_of(own, QUIET, 1 / islands)[0] for own in gradients) / islands
+    noise, *_, signal = (lengths(mean) / lengths(alone)).tolist()
+    assert islands**-0.25 < noise < signal < islands**0.25
+
+
+@pytest.mark.parametrize(("rate", "error"), [(0.1, 1e-4), (torch.tensor(0.1), 0.2)])
+@pytest.mark.parametrize("share", [1 / 2, 1 / 4, 1 / 8])
+def test_weights_decay_as_they_do_alone(share, rate, error):
+    weight = torch.nn.Parameter(torch.ones(1, dtype=torch.float64))
+    inner = torch.optim.AdamW([weight], lr=rate, weight_decay=0.01)
+    hooks = InnerStep(inner, acts=True)
+    hooks.find_share_with(lambda: share)
+    hooks.adjust(QUIET)
+    for _ in range(100):
+        weight.grad = torch.zeros_like(weight)
+        inner.step()
+    assert weight.log().item() == pytest.approx(100 * math.log(1 - 0.1 * 0.01), rel=error)
+
+
 def test_a_steady_gain_would_overshoot_where_the_signal_is_strong():
     (own,) = gradients_of([1 / 4])
     quiet, steady = (moves_of(own, QUIET | {"quiet": on}, 1 / 4)[0] for on in (True, False))
