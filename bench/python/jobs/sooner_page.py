@@ -16,6 +16,7 @@ from sooner_cases import (
     DDP_STEPS,
     EVALUATED,
     JOBS,
+    LONG_ROWS,
     LORA,
     ROUND_TRIP_MS,
     SMOLLM2,
@@ -86,9 +87,9 @@ The last three columns follow one another.
 `trl sft` fine-tunes SmolLM2-135M-Instruct with LoRA, as in
 [a recipe at two sites](../../docs/start/recipe.md). Each site has one core, and the link has
 {SMOLLM2.mbit:g} Mbit/s. Times run from the first command to the last exit, so they include the
-imports and the loading of the model, which no site can do for another. The second site starts once
-the first listens, and each imports TRL twice. Rows of 21 tokens are too short for this job to pay:
-a step on half of the batch takes two thirds of the time.
+imports and the loading of the model, which no site can do for another, and atoll's check of the
+loss. A step has eight rows. That page's rows have one answer, of 21 tokens with its question, and
+are too short to pay. The second recipe joins {LONG_ROWS.answers} of them into a row.
 
 {{computing}}
 ## Conditions
@@ -112,7 +113,7 @@ def page(folder: Path) -> str:
             [_parts_row(case, results[case]) for case in _with_runs_alone(sleeping)],
         ),
         computing=_table(
-            "steps | alone | two sites | forecast | sooner",
+            "answers in a row | steps | alone | two sites | forecast | sooner",
             [_computing_row(job, results, folder) for job in jobs if not job.recipe.layers],
         ),
         conditions=_conditions(results),
@@ -167,7 +168,13 @@ def _computing_row(job: Case, results: dict[Case, Result], folder: Path) -> list
     alone_s, job_s = results[Case(recipe=job.recipe)].seconds, results[job].seconds
     times = (f"{seconds:.0f} s" for seconds in (alone_s, job_s))
     forecast = _forecast(job, results[job], folder)
-    return [str(results[job].steps), *times, forecast, f"**{alone_s / job_s:.2f}**"]
+    return [
+        str(job.recipe.answers),
+        str(results[job].steps),
+        *times,
+        forecast,
+        f"**{alone_s / job_s:.2f}**",
+    ]
 
 
 def _conditions(results: dict[Case, Result]) -> str:
