@@ -45,7 +45,7 @@ def rehearse(recipe: Recipe, folder: Path) -> str:
     command = [str(RECIPE), *recipe.arguments]
     if not recipe.layers:
         command = trl_command(recipe, [folder])
-    options = ["--json", link_of(recipe)]
+    options = ["--json", "--time=30m", link_of(recipe)]
     options += [f"--method-options=fragments={recipe.fragments}"] * bool(recipe.fragments)
     is_killed = any(job.is_killed for job in JOBS if job.recipe == recipe)
     needless = "cutting the link" if is_killed else "as two islands"
