@@ -46,7 +46,7 @@ _CHANCE = 2.5
 _SHIFTS = (0.0, 1.0, -1.0)
 """The pattern has the size of a normalized activation. A clamp may hide one of its signs."""
 _FEW = 4
-"""So many samples show whether the pattern makes an exact loss compare them."""
+"""The check tries the pattern on this many samples, enough to see a loss that compares them."""
 
 Run = Callable[[Any, float], None]
 """Takes a batch, and the part of a whole one that it is. Raises `Reached` with the loss."""

@@ -178,7 +178,7 @@ def _quieting(
     # The first gradients are taken for noise, which makes the steps of a pure signal up to
     # 1 / sqrt(share) times too long. This factor divides that error between signal and noise.
     factor = math.sqrt(bias) * (share**0.25 if is_guess else 1.0)
-    # A step with a tensor as its rate may be compiled, anew for each eps and decay. Few values do.
+    # torch compiles a step anew for each eps and decay, so a tensor as rate gets few of them.
     rough = math.sqrt(2 ** round(math.log2(bias)))
     values = {"betas": (beta1, slower), "eps": group["eps"] * rough}
     if is_decoupled and group.get("weight_decay"):
