@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from atoll.model.libraries.deepspeed.schedules import count_like_torch
 from atoll.restoring.schedules import (
     Mover,
     count_of,
@@ -79,6 +80,8 @@ class Schedules:
         """Takes the schedules of a trainer that is at this step and epoch."""
         self._in_use, self._due, self.length = in_use, step, length
         self._planned = self._planned or length
+        for own in in_use():
+            count_like_torch(own.schedule)
         self._rest_at(step, epoch)
 
     @property

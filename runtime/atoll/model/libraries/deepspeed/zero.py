@@ -15,14 +15,14 @@ import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.optim.lr_scheduler import LRScheduler
 
 from atoll.errors import MisuseError
+from atoll.model.libraries.deepspeed.schedules import count_like_torch
 from atoll.model.libraries.deepspeed.zero_optimizer import ByParameter, Flat, Place
 from atoll.model.weights.plain import Segment, Weights
 
@@ -107,7 +107,7 @@ class Zero(Weights):
         ]
         self._places = places + [flat.places[0] for flat in self._flats_without_master]
         self._by_id = {id(place.parameter): place for place in self._places}
-        _count_like_torch(engine.lr_scheduler)
+        count_like_torch(engine.lr_scheduler)
 
     def kept(self) -> dict[str, object]:
         has_state = hasattr(self._schedule, "state_dict")
@@ -368,27 +368,3 @@ class _Counters:
         is_dynamic = self._engine.fp16_enabled() and self._engine.dynamic_loss_scale()
         scale = {name: scaler for name in _OF_LOSS_SCALE if is_dynamic and hasattr(scaler, name)}
         return dict.fromkeys(_COUNTERS, self._engine) | scale
-
-
-def _count_like_torch(schedule: Any) -> None:
-    """Makes a schedule from DeepSpeed's configuration one of torch's, so that it follows the job.
-    It computes the same rates as before."""
-    if type(schedule).__module__ == "deepspeed.runtime.lr_schedules":
-        peaks = getattr(schedule, "max_lrs", None) or getattr(schedule, "org_lrs", ())
-        for number, group in enumerate(schedule.optimizer.param_groups):
-            group.setdefault("initial_lr", peaks[number] if peaks else group["lr"])
-        schedule.__class__ = _as_torch(type(schedule))  # type: ignore[arg-type]
-
-
-@cache
-def _as_torch(kind: Any) -> type:
-    fields = {
-        "__module__": __name__,
-        "last_epoch": property(
-            lambda self: self.last_batch_iteration + 1,
-            lambda self, count: setattr(self, "last_batch_iteration", count - 1),
-        ),
-        "T_max": property(lambda self: getattr(self, "total_num_steps", 0)),
-        "_get_closed_form_lr": kind.get_lr,
-    }
-    return type(kind.__name__, (kind, LRScheduler), fields)
