@@ -44,6 +44,11 @@ def current_task() -> Task | None:
     return getattr(_own, "task", None)
 
 
+def _let_torch_compile() -> None:
+    if "torch._dynamo" in sys.modules:
+        sys.modules["torch"].compiler.set_stance("default")
+
+
 class Process:
     """The tasks that die together. Each thread belongs to the process that has started it."""
 
@@ -136,6 +141,10 @@ class Scheduler:
         self.patch = self._exits.enter_context(pytest.MonkeyPatch.context())
         for owner, name, function in _REPLACEMENTS:
             self.patch.setattr(owner, name, function)
+        # Simulated processes share these, and may put back each other's values in any order.
+        self.patch.setattr(sys, "stdout", sys.stdout)
+        self.patch.setattr(sys, "stderr", sys.stderr)
+        self._exits.callback(_let_torch_compile)
         if gc.isenabled():  # It would run finalizers at other moments in each run.
             gc.disable()
             self._exits.callback(gc.enable)

@@ -2,7 +2,9 @@
 
 import contextlib
 import random
+import time
 from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy as np
@@ -18,6 +20,7 @@ from atoll.trainers.loop.cutting import Trial, checked
 from atoll.trainers.loop.records import Step
 from atoll.trainers.loop.traceless import Reached, stop_at, traceless
 from atoll.trainers.loop.weighing import Weighing
+from in_memory.threads import Scheduler
 
 
 def network(*layers, seed=0):
@@ -125,6 +128,26 @@ def test_the_check_leaves_no_trace(capsys):
     assert state() == before
     assert not draws.have_drawn
     assert not capsys.readouterr().out
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("islands", [1, 2])
+def test_torch_compiles_again_after_a_check(islands):
+    def check():
+        with traceless(torch.nn.Linear(1, 1), ()):
+            time.sleep(islands - 1)
+
+    if islands == 1:
+        check()
+    else:  # Their checks overlap, and the first to begin is the first to end.
+        with Scheduler(0, unix_s=0, limit_s=9), ThreadPoolExecutor() as pool:
+            for running in [pool.submit(check) for _ in range(islands)]:
+                running.result()
+    graphs = []
+    torch.compile(lambda x: x + islands, backend=lambda graph, _: graphs.append(graph) or graph)(
+        torch.ones(1)
+    )
+    assert graphs
 
 
 def test_a_loops_body_runs_up_to_its_backward_pass_on_copies_of_the_variables():
