@@ -119,6 +119,17 @@ def test_on_a_steady_line_the_loop_hardly_waits(cost, fragments):
         assert live <= max(2, fragments / 2)
 
 
+@pytest.mark.parametrize("fragments", [4, 8, 16, 32])
+@pytest.mark.parametrize("uneven", [1, 1.03, 1.07, 1.15])
+def test_a_short_run_trains_on_during_its_exchanges_however_even_its_fragments(fragments, uneven):
+    now = recipe.Situation(
+        islands=2, step=9, total_steps=70, exchange_steps=3, largest=uneven / fragments
+    )
+    chosen = recipe.choose(now, {})
+    assert (chosen["sync_every"], chosen["delay_steps"]) == (4, 1)
+    assert ops_at_once(fragments, 4, 1) <= fragments / 2
+
+
 @pytest.mark.parametrize("cost", [1, 30])
 def test_an_assumed_line_gets_the_choices_of_a_measured_one(cost):
     assumed = rounds_of(2400, 0.001, largest=1 / 16, assumed_steps=cost)

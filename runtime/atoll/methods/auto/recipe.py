@@ -309,7 +309,8 @@ def _hidden_steps(now: Situation, may_overlap: bool) -> float:
 def _allowed_delay(fragments: int, steps: int, wanted: int) -> int:
     """Returns the longest delay up to `wanted` that suits the round and the memory."""
     delay = min(wanted, math.floor(steps * _OVERLAPPED))
-    while delay and ops_at_once(fragments, steps, delay) > max(2, _IN_FLIGHT * fragments):
+    most = max(2, math.ceil(_IN_FLIGHT * fragments))
+    while delay and ops_at_once(fragments, steps, delay) > most:
         delay -= 1
     return delay
 
