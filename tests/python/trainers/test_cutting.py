@@ -130,6 +130,14 @@ def test_the_check_leaves_no_trace(capsys):
     assert not capsys.readouterr().out
 
 
+def test_a_model_may_keep_views_of_its_weights():
+    model = nn.Linear(4, 4)
+    model.halves, before = model.weight.chunk(2), model.weight.tolist()
+    with traceless(model, ()), torch.no_grad():
+        model.weight.add_(1)
+    assert model.weight.tolist() == before
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("islands", [1, 2])
 def test_torch_compiles_again_after_a_check(islands):

@@ -160,7 +160,9 @@ class _Snapshot:
 
     def _keep_tensor(self, tensor: torch.Tensor) -> None:
         is_plain = tensor.layout is torch.strided and not (is_wrapper(tensor) or tensor.is_meta)
-        is_moved = not self._has_weights and isinstance(tensor, torch.nn.Parameter)
+        owner = tensor if tensor._base is None else tensor._base  # FSDP1 leaves views in modules.
+        is_weight = isinstance(tensor, torch.nn.Parameter) or isinstance(owner, torch.nn.Parameter)
+        is_moved = is_weight and not self._has_weights
         if is_plain and not (is_moved or torch.nn.parameter.is_lazy(tensor)):
             data = tensor.data
             self._undo.append(partial(_rebind, tensor, data, tensor.requires_grad))
@@ -189,7 +191,8 @@ def _refill(container: Any, items: list[Any]) -> None:
 def _rebind(tensor: torch.Tensor, data: torch.Tensor, requires_grad: bool) -> None:
     if memory_of(tensor) != memory_of(data) and data.numel():
         tensor.data = data
-    if tensor.is_leaf and tensor.requires_grad != requires_grad:
+    # `is_leaf` raises for one of the views from `split` once their base has changed.
+    if tensor.requires_grad != requires_grad and tensor.is_leaf:
         tensor.requires_grad_(requires_grad)
 
 
