@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn import functional as F
 
@@ -136,6 +137,34 @@ def test_a_model_may_keep_views_of_its_weights():
     with traceless(model, ()), torch.no_grad():
         model.weight.add_(1)
     assert model.weight.tolist() == before
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:FSDP is switching", "ignore:When using ``NO_SHARD")
+@pytest.mark.parametrize("version", [1, 2])
+def test_what_fsdp_sets_up_in_its_first_pass_stays(version, request):
+    from torch.distributed import fsdp
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    request.addfinalizer(dist.destroy_process_group)
+
+    def saved(is_checked):
+        model = network()
+        model.register_buffer("table", torch.linspace(0, 1, 7))
+        if version == 1:
+            mixed = fsdp.MixedPrecision(buffer_dtype=torch.bfloat16)
+            cpu = torch.device("cpu")
+            model = fsdp.FullyShardedDataParallel(model, mixed_precision=mixed, device_id=cpu)
+        else:
+            fsdp.fully_shard(model)
+        with torch.no_grad():
+            with traceless(model, ()) if is_checked else contextlib.nullcontext():
+                model(torch.ones(2, 4))
+            model(torch.ones(2, 4))
+        table = model.table.dtype, model.table.tolist()
+        return table, [*map(type, model.state_dict().values()), *map(type, model.parameters())]
+
+    assert saved(is_checked=True) == saved(is_checked=False)
 
 
 @pytest.mark.integration

@@ -35,6 +35,8 @@ _MOST_COPIED = 1 << 16
 """A tensor with more numbers is copied only when an op is about to write to it."""
 _MOST_ENTERED = 1000
 """A longer container holds samples, so its items are not searched for state."""
+_LEFT = ("_parameters", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks")
+"""FSDP2 changes these entries of a module. It adds its hooks only once, in the first pass."""
 _DROPOUTS = {function for name, function in vars(functional).items() if "dropout" in name}
 _DROPOUTS.add(functional.multi_head_attention_forward)
 
@@ -152,7 +154,7 @@ class _Snapshot:
         if issubclass(kind, torch.nn.Module):
             if any(is_wrapper_level(name, value) for name in value._modules):
                 return [*value.children()]  # Such a wrapper sets itself up in its first pass.
-            attributes = {name: part for name, part in vars(value).items() if name != "_parameters"}
+            attributes = {name: part for name, part in vars(value).items() if name not in _LEFT}
             self._undo.append(partial(_refill, vars(value), _items_of(vars(value))))
             return [*attributes.values(), *value._parameters.values(), *kind.__mro__]
         is_own = id(value) in self._holders or kind is SimpleNamespace or frames.is_of_script(kind)
@@ -165,11 +167,19 @@ class _Snapshot:
         is_moved = is_weight and not self._has_weights
         if is_plain and not (is_moved or torch.nn.parameter.is_lazy(tensor)):
             data = tensor.data
-            self._undo.append(partial(_rebind, tensor, data, tensor.requires_grad))
+            self._undo.append(partial(self._rebind, tensor, data, tensor.requires_grad))
             if data.numel() > _MOST_COPIED:
                 self._large[memory_of(data)].append(data)
             elif data.untyped_storage().size():
                 self._undo.append(partial(_rewrite, data, data.clone()))
+
+    def _rebind(self, tensor: torch.Tensor, data: torch.Tensor, requires_grad: bool) -> None:
+        if memory_of(tensor) != memory_of(data) and data.numel():
+            # FSDP1 casts the buffers only once, in the first pass.
+            tensor.data = data if self._has_weights else data.to(tensor)
+        # `is_leaf` raises for one of the views from `split` once their base has changed.
+        if tensor.requires_grad != requires_grad and tensor.is_leaf:
+            tensor.requires_grad_(requires_grad)
 
 
 def _items_of(container: Any) -> list[Any]:
@@ -186,14 +196,6 @@ def _refill(container: Any, items: list[Any]) -> None:
             container.update(dict(zip(items[::2], items[1::2], strict=True)))
         else:
             (container.update if isinstance(container, set) else container.extend)(items)
-
-
-def _rebind(tensor: torch.Tensor, data: torch.Tensor, requires_grad: bool) -> None:
-    if memory_of(tensor) != memory_of(data) and data.numel():
-        tensor.data = data
-    # `is_leaf` raises for one of the views from `split` once their base has changed.
-    if tensor.requires_grad != requires_grad and tensor.is_leaf:
-        tensor.requires_grad_(requires_grad)
 
 
 def _rewrite(tensor: torch.Tensor, before: torch.Tensor) -> None:

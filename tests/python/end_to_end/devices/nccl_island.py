@@ -103,6 +103,8 @@ def trainer():
 
     more = {"bf16": True, "use_cpu": DEVICE.type == "cpu"}
     if stack == "fsdp2":
+        if DEVICE.type == "cpu":
+            __import__("fsdp_on_cpus").allow()
         more |= {"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2}}
     elif stack != "ddp":
         if DEVICE.type == "cpu":

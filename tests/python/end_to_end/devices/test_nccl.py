@@ -28,8 +28,6 @@ def test_islands_end_with_one_model_after_a_kill(case, tmp_path):
     for word, package in NEEDS.items():
         if word in case and not importlib.util.find_spec(package):
             pytest.skip(f"{package} is not installed")
-    if case == "trainer fsdp2" and not HAS_GPU:
-        pytest.skip("Accelerate shards only on accelerators")
     words = ["--standalone", "--islands=2", "--min-islands=2", "--nproc-per-node=2"]
     words += ["--max-restarts=1", HERE / "nccl_island.py", *case.split()]
     imported = (*forked.TRAINING, *IMPORTS[case.split()[0]])

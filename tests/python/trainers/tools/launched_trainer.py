@@ -1,36 +1,20 @@
 """A script with a Trainer and nothing of atoll's. It takes its options, `--qlora` and `--dpo`."""
 
-import contextlib
 import os
 import sys
 
+import fsdp_on_cpus
 import sites
 import tool_site
-import torch
 import transformers
-from accelerate.state import AcceleratorState, DistributedType, PartialState
-from torch.distributed.fsdp._flat_param import FlatParamHandle
 
 # These lines lift what needs a GPU.
 if "ACCELERATE_USE_DEEPSPEED" in os.environ or "--deepspeed" in sys.argv:
     import on_cpus
 
     on_cpus.under_accelerate()
-PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
+fsdp_on_cpus.allow()
 transformers.training_args.is_torch_bf16_gpu_available = lambda: True
-initialize = AcceleratorState.__init__
-
-
-def with_fsdp(self, *args, fsdp_plugin=None, **kwargs):
-    initialize(self, *args, **kwargs)
-    if fsdp_plugin is not None:
-        self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
-        self.device = torch.device("cpu")
-        PartialState._shared_state["distributed_type"] = DistributedType.FSDP
-
-
-AcceleratorState.__init__ = with_fsdp
-FlatParamHandle.to_cpu = contextlib.nullcontext  # On a CPU, FSDP1 would free what it saves.
 
 
 class Killing(transformers.TrainerCallback):
