@@ -85,7 +85,6 @@ class Job:
         self._certs = folder / "certs"
         make_authority("reef", self._certs, days=1)
         self.islands: dict[str, subprocess.Popen[bytes]] = {}
-        self.may_end: set[str] = set()
         self.dial_timeout_s = 1
 
     def _start(self, space: str, name: str, *words: str, **settings: str) -> None:
@@ -157,7 +156,7 @@ class Job:
     def wait(self, what: str, happened: Callable[[], bool]) -> None:
         deadline = patience.clock() + TIMEOUT_S
         while not happened():
-            ended = {n: p.poll() for n, p in self.islands.items() if n not in self.may_end}
+            ended = {n: p.poll() for n, p in self.islands.items()}
             dead = {name: code for name, code in ended.items() if code not in (None, -9)}
             if patience.clock() > deadline or dead:
                 logs = "\n".join(f"--- {n}\n{self.log(n)[-3000:]}" for n in self.islands)
@@ -222,11 +221,8 @@ def test_two_members_whose_path_is_cut_rejoin_through_a_relay(tmp_path):
         job.start_at_home("d", 1, homes[1])
         job.trains("abd")
         assert job.status()["relayed"] == []
-        job.may_end = {"d"}
         forwarding(False)
-        job.trains("ab")
-        assert job.islands["d"].wait(TIMEOUT_S) != 0
+        job.wait("the return of d", lambda: " d is back" in job.log("coordinator"))
         assert "no link between it and b" in job.log("d")
-        job.start_at_home("d", 1, homes[1])  # as a launcher does
         job.trains("abd")
         assert job.status()["relayed"] == [{"one": "b", "other": "d", "relay": "a"}]
