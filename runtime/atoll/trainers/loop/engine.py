@@ -127,6 +127,12 @@ class Engine:
         at = min((mark.at if mark else 0 for mark in marks), default=0)
         return int(at // (reader.plan.size // reader.plan.parts))  # The marks may count rows.
 
+    @property
+    def is_outlived(self) -> bool:
+        """Whether this island has taken all its steps, and another one has planned more."""
+        own = self.session.progress.limits.steps or math.inf
+        return own <= self.method.progress.steps < self._rounds.controller.longest_run
+
     def finish_with_others(self, rounds: int | None) -> None:
         """Sits out rounds until the longest loader has ended, or no island has trained in one."""
         method, before = self.method, -1

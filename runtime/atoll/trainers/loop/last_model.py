@@ -42,7 +42,8 @@ class LastModel:
     @property
     def can_compare(self) -> bool:
         """Whether the islands end together, and can compare their best models."""
-        return self._engine.has_one_model and not self._engine.session.leaving
+        engine = self._engine
+        return engine.has_one_model and not (engine.session.leaving or engine.is_outlived)
 
     def copy(self) -> final_model.Copy:
         """Copies all that the job trains, whether or not it is frozen now."""

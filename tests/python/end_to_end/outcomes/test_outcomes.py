@@ -90,22 +90,33 @@ def test_a_job_fails_whose_publisher_is_lost_after_the_training(tmp_path):
     assert "was lost before it had published" in ended.output
 
 
+def site(folder, name, steps, *options):
+    env = os.environ | {"TRAITS": "", "NOTES": str(folder / "notes"), "STEPS": str(steps)}
+    words = folder / name, *options, SCRIPT, 1, 0.3
+    return launched.Job(*words, cwd=folder, env=env, imported=IMPORTED)
+
+
 @pytest.mark.parametrize("flags", [(), ("--no-local-checkpoints",)])
 @pytest.mark.parametrize(("other_steps", "code"), [(20, 5), (120, 0)])
 def test_a_site_fails_if_its_script_ends_before_the_job(tmp_path, flags, other_steps, code):
-    def site(name, steps, *options):
-        env = os.environ | {"TRAITS": "", "NOTES": str(tmp_path / "notes"), "STEPS": str(steps)}
-        words = tmp_path / name, *options, *flags, SCRIPT, 1, 0.3
-        return launched.Job(*words, cwd=tmp_path, env=env, imported=IMPORTED)
-
     address = f"127.0.0.1:{free_port()}"
+    hosting = "--standalone", "--min-islands=2", f"--listen={address}"
     with (
-        site("host", 120, "--standalone", "--min-islands=2", f"--listen={address}") as host,
-        site("other", other_steps, f"--join={address}") as other,
+        site(tmp_path, "host", 120, *hosting, *flags) as host,
+        site(tmp_path, "other", other_steps, f"--join={address}", *flags) as other,
     ):
         codes = [one.process.wait(200) for one in (host, other)]
     assert codes == [0, code], host.log() + other.log()
     assert ("has not saved the job's model" in other.log().splitlines()[-1]) == bool(code)
+
+
+def test_the_oldest_site_does_not_wait_for_one_with_more_steps(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    hosting = "--standalone", "--min-islands=2", f"--listen={address}"
+    with site(tmp_path, "host", 20, *hosting) as host:
+        host.until(lambda: "island-0 serves metrics" in host.log(), 200)
+        with site(tmp_path, "other", 120, f"--join={address}"):
+            host.until(lambda: "island-0 left: finished" in host.log(), 200)
 
 
 def test_a_slow_callback_is_no_hang(tmp_path):
