@@ -45,14 +45,14 @@ if "every-step" in faults:
     outer = atoll.DiLoCo(session, model, inner, sync_every=1)
 else:
     outer = atoll.Auto(session, model, inner, sync_every=10 if "break" in faults else None)
-if "reload" in faults:
-    for name, one in model.named_parameters():
-        one.data.copy_(first[name])
 if "same" in faults:
     batches = pairs.split(32)
 else:
     batches = session.batches(pairs, batch_size=32, steps=10**7 if "leak" in faults else 300)
 for index, x in enumerate(batches) if "index" in faults else ((0, x) for x in batches):
+    while "reload" in faults and first:  # Before the loop, atoll would undo it.
+        name, value = first.popitem()
+        model.get_parameter(name).data.copy_(value)
     inner.param_groups[0]["lr"] *= 1 - 1e-4 * index
     loss = torch.nn.functional.cross_entropy(model(x) * scale, x.max(dim=1).values)
     loss.backward()
