@@ -137,7 +137,7 @@ class Conductor:
             for name, fault in (("kill", self._kill), ("cut", self._cut)):
                 if not self._play(name, fault, may_be_left_out=True):
                     return
-            if not self._play("stop", self._stop) or evidence.together.of("checkpoint_failed"):
+            if not self._play("stop", self._stop) or evidence.has_failed_to_store:
                 return
         with self._taking("islands", "second", evidence.resumed):
             self._play("resume", self._resume)

@@ -130,6 +130,13 @@ class Evidence:
         """The description of the script's first model, or an empty record."""
         return (self.alone.of("model") or [{}])[0]
 
+    @property
+    def has_failed_to_store(self) -> bool:
+        """Whether a checkpoint of the two islands has failed, or their stop has left none."""
+        has_stopped = "stop" in self.scenes and not self.scenes["stop"].trouble
+        is_lost = has_stopped and not self.together.last("finished").get("stored_round")
+        return is_lost or bool(self.together.of("checkpoint_failed"))
+
     def of_islands(self, *kinds: str, **fields: object) -> list[Record]:
         """Returns such records of the job with two islands, and then of the resumed one."""
         takes = (self.together, self.resumed)

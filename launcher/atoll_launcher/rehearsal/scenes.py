@@ -75,7 +75,7 @@ def why_missing(evidence: Evidence) -> str:
     whys = {scene.trouble.why for scene in evidence.scenes.values() if scene.trouble}
     if Why.INTERRUPTED in whys:
         return "the rehearsal was interrupted"
-    has_failed = whys & {Why.CRASH, Why.HANG} or evidence.together.of("checkpoint_failed")
+    has_failed = whys & {Why.CRASH, Why.HANG} or evidence.has_failed_to_store
     if has_failed or not evidence.alone.of("step"):
         return AFTER_FAILURE
     if Why.TIME in whys:
@@ -186,7 +186,9 @@ def _stop(evidence: Evidence, scene: Scene) -> Check:
         return fail(name, text, remedy if "space" in text else "see docs/train/checkpoints.md")
     if not (stored := end.get("stored_round")) or stored < _last_round(seen, scene.began_s):
         text = f"round {_last_round(seen, scene.began_s)} is not stored: {end.get('message')}"
-        return fail(name, text, "close the session at the script's end, and do not kill it")
+        text = end.get("not_stored") or text
+        closing = "close the session at the script's end, and do not kill it"
+        return fail(name, text, remedy if "space" in text else closing)
     how = "ends by itself" if scene.facts["has_ended"] else f"stops in {_lasted(scene)}"
     text = f"the job {how}, and round {stored} is stored"
     written = _WRITTEN.search(seen.last("checkpoint").get("message", ""))

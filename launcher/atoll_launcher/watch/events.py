@@ -115,7 +115,7 @@ class Kind(enum.StrEnum):
     """The launcher has printed a remark. Fields: `message`."""
     FINISHED = "finished"
     """The last event. Fields: `code`, `message`, and with `atoll run` also `cause`,
-    `stored_round`, `stored_in`."""
+    `stored_round`, `stored_in`, `not_stored`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

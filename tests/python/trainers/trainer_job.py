@@ -88,4 +88,4 @@ class Job(launched.Job):
         self.wait()
         assert [round_ for round_, _ in self.ends("island-0")] == [rounds], self.log()
         assert self.ends("island-1") == []
-        assert ["island-0"] in [event["members"] for event in self.events("view")]
+        assert ["island-0"] in [event.get("members") for event in self.events("view")]

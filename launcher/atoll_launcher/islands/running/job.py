@@ -177,6 +177,7 @@ class Job:
             cause="" if failure is None else f"{failure.label}: {failure.cause}",
             stored_round=self.stored.newest.stored_round,
             stored_in=self.stored.newest.url,
+            not_stored=self.stored.shortfall,
         )
         return outcome, failure
 
