@@ -130,8 +130,8 @@ class Engine:
     @property
     def is_outlived(self) -> bool:
         """Whether this island has taken all its steps, and another one has planned more."""
-        own = self.session.progress.limits.steps or math.inf
-        return own <= self.method.progress.steps < self._rounds.controller.longest_run
+        own: float = self.session.progress.limits.steps or math.inf
+        return own <= int(self.method.progress.steps) < self._rounds.controller.longest_run
 
     def finish_with_others(self, rounds: int | None) -> None:
         """Sits out rounds until the longest loader has ended, or no island has trained in one."""
