@@ -172,7 +172,7 @@ def test_what_fsdp_sets_up_in_its_first_pass_stays(version, request):
 def test_torch_compiles_again_after_a_check(islands):
     def check():
         with traceless(torch.nn.Linear(1, 1), ()):
-            time.sleep(islands - 1)
+            time.sleep(islands - 1)  # On the simulated clock, it lets the other island run.
 
     if islands == 1:
         check()
