@@ -2,8 +2,8 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import harness
 import torch
-from harness import Coordinator
 
 import atoll
 import patience
@@ -44,7 +44,7 @@ def alone(**settings):
 def run_islands(script, names="ab", *, founders=None, before=lambda name: None, **settings):
     """Returns what `script(session)` has returned or raised, by island, and the job's events.
     A setting may be a dictionary by island."""
-    with Coordinator(min_islands=founders or len(names), form_settle_s=0.0) as coordinator:
+    with harness.Coordinator(min_islands=founders or len(names), form_settle_s=0.0) as coordinator:
 
         def run(name):
             own = {k: v.get(name) if isinstance(v, dict) else v for k, v in settings.items()}

@@ -6,7 +6,7 @@ speeds, and take turns where they cannot be equal. Three things make a step diff
 - If the batch has fewer units (`Plan.unit`) than the job has islands, it grows to one for each.
 - A lost island's steps have counted without its samples. Those are *owed*, and the next steps make
   up for them, so that a pass ends at the same step. What its last round loses needs further steps,
-  which the job does not count.
+  which the job does not count. An island whose part of a stream has ended leaves samples owed too.
 - A pass's last step borrows from the one before it, if it would leave an island out. If the job is
   known to end before that step, the step neither borrows nor is assigned.
 

@@ -272,7 +272,8 @@ def assigned(
 
     The end of a pass is divided evenly if possible. Otherwise it is divided in whole steps, and a
     member may get nothing. The previous round must be settled. With `lead` this assigns the round
-    after the next one; the first call assigns both. `speeds` are those of slow members, in percent.
+    after the next one; the first call assigns both. `speeds` are those of slow members, in percent,
+    and 0 for one that has nothing left of a stream.
     `steps_left` are the job's steps after the last settled round; less than 1 if they are unknown.
     """
     if ledger.ahead or (ledger.shares and not ledger.lead):
@@ -313,7 +314,9 @@ def _take_shares(
     able = [peer for peer in members if roster is None or roster.reader(peer)]
     able = [] if is_skipped(ledger) else able
     if division is not None:
-        own = {peer: speeds.get(peer, 100) for peer in able if peer not in late}
+        own = {
+            peer: speed for peer in able if peer not in late and (speed := speeds.get(peer, 100))
+        }
         ends_after = steps_left - pace(ledger)[0] if steps_left > 0 else None
         shares, pool, division = _take_divided(ledger, division, pool, own, plan.steps, ends_after)
     elif roster is None or roster.is_uniform:
@@ -489,13 +492,17 @@ def _after_round(
         min(sum(share.sizes), trained.get(share.peer, sum(share.sizes))) if weight > 0 else 0
         for share, weight in zip(shares, weights, strict=True)
     ]
-    # A member that reads too little of a stream has come to its end.
-    whole = [
-        at
-        for at, share in enumerate(shares)
-        if (ledger.plan is None and share.peer in trained) or (share in kept and not ledger.lead)
-    ]
+    whole = [at for at, share in enumerate(shares) if share in kept and not ledger.lead]
     return divisions.after_round(ledger.division, [share.sizes for share in shares], given, whole)
+
+
+def after_stream_pass(ledger: Ledger) -> Ledger:
+    """Lets the next pass make up for the steps that a stream's pass has had too many. Less than a
+    step is not owed: the last one is short on one machine too."""
+    if (division := ledger.division) is None:
+        return ledger
+    owed = division.owed - division.owed % division.size
+    return replace(ledger, division=replace(division, owed=owed))
 
 
 def owing(ledger: Ledger, steps: int) -> Ledger:

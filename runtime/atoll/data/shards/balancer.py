@@ -159,9 +159,7 @@ class Balancer:
         return sum(map(self.size, queue.items))
 
     def _may_step(self, queue: ReaderQueue) -> bool:
-        """Returns False only if the reader certainly lacks the samples for a step."""
-        is_known = all(isinstance(item, Opened) and item.end is not None for item in queue.items)
-        return not is_known or self._remaining(queue) >= self._plan.min_step_size
+        return may_step(queue.items, self._plan)
 
     def _has_opened(self, queue: ReaderQueue) -> bool:
         """Returns whether the reader's open shards alone are expected to fill a step."""
@@ -366,6 +364,12 @@ class Balancer:
             return portion if item.size is None or portion >= self._plan.min_step_size else 0
         step = self._plan.batch_size * self._plan.accumulate
         return portion if portion >= step + item.start // _MAX_SKIP_RATIO else 0
+
+
+def may_step(items: Iterable[Item], plan: ShardPlan) -> bool:
+    """Returns False only if a reader's items certainly lack the samples for a step."""
+    sizes = [item.size if isinstance(item, Opened) else None for item in items]
+    return None in sizes or sum(filter(None, sizes)) >= plan.min_step_size
 
 
 def _is_spare(item: Opened, queue: ReaderQueue) -> bool:

@@ -22,7 +22,7 @@ from fractions import Fraction
 from typing import Any
 
 from atoll.control.membership.peer_ids import relative_size
-from atoll.data.shards.balancer import Balancer, ReaderQueue
+from atoll.data.shards.balancer import Balancer, ReaderQueue, may_step
 from atoll.data.shards.items import (
     Handover,
     Item,
@@ -92,6 +92,14 @@ def all_items(ledger: ShardLedger) -> list[Item]:
     held = [item for reader in ledger.readers for item in reader.items]
     outgoing = [move.item for reader in ledger.readers for move in reader.outgoing]
     return [*ledger.pool, *held, *outgoing]
+
+
+def run_dry(ledger: ShardLedger) -> set[bytes]:
+    """Returns the islands in which a reader lacks the samples for a step, and expects none."""
+    expecting = {to for reader in ledger.readers for move in reader.outgoing for to in move.to}
+    waiting = (reader for reader in ledger.readers if reader.reader_id not in expecting)
+    plan = ledger.plan
+    return {reader.reader_id[0] for reader in waiting if plan and not may_step(reader.items, plan)}
 
 
 def unreadable(ledger: ShardLedger) -> list[Opened]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from atoll.control.progress.settings import SPEEDS
 from atoll.data import ledger as ledgers
+from atoll.data.shards import ledger as shard_ledgers
 from atoll.training.rounds import roll_call
 
 if TYPE_CHECKING:
@@ -73,13 +74,22 @@ class LedgerShares:
         weights = dict(zip(members, exchanged.weights, strict=True))
         notes = dict(zip(members, exchanged.notes, strict=True))
         late = [peer for peer, note in notes.items() if note.late]
-        data_epoch = shared.ledger.epoch
+        data_epoch, stream_epoch = shared.ledger.epoch, shared.stream.epoch
+        memos = {peer: metadata.stream for peer, metadata in zip(members, heard, strict=False)}
+        if shared.ledger.roster is None:
+            read = shared.stream.settle(memos, weights, members, late)
+            has_ended_pass = shared.stream.epoch != stream_epoch
+        else:
+            read = roll_call.settle_streams(shared, memos, weights, late)
+            has_ended_pass = shared.ledger.epoch != data_epoch
         ledger, used = ledgers.settled(
             shared.ledger,
             [weights.get(share.peer, 0.0) for share in shared.ledger.shares],
             trained={peer: note.trained for peer, note in notes.items()},
             late=late,
         )
+        if has_ended_pass:
+            ledger = ledgers.after_stream_pass(ledger)
         is_idle = ledger.division and any(
             memo.report and not memo.report.work.steps for memo in heard
         )
@@ -98,12 +108,7 @@ class LedgerShares:
         speeds = {
             peer: slow[timing.island] for peer, timing in pairs if timing and timing.island in slow
         }
-        shared.assign_next_round(ledger, members, speeds)
-        memos = {peer: metadata.stream for peer, metadata in zip(members, heard, strict=False)}
-        if ledger.roster is None:
-            read = shared.stream.settle(memos, weights, members, late)
-        else:
-            read = roll_call.settle_streams(shared, memos, weights, late)
+        shared.assign_next_round(ledger, members, speeds | dict.fromkeys(_run_dry(shared), 0))
         return Settled(round=shared.round, data_epoch=data_epoch, used=used, read=read)
 
     def give_back(self) -> None:
@@ -121,3 +126,14 @@ class LedgerShares:
         if round_ == self._shared.round:
             return ledger.shares, ledger.share_epoch
         return ledger.ahead, ledger.ahead_epoch
+
+
+def _run_dry(shared: RoundState) -> set[PeerId]:
+    """Returns the islands that have nothing left to read in this pass of the job's streams."""
+    roster, sources = shared.ledger.roster, shared.stream.sources
+    peers = {peer for source in sources for peer in shard_ledgers.run_dry(source)}
+    for reader in roster.readers if roster else ():
+        own = sources[roster.sources_of(reader.site)]
+        if min(map(shard_ledgers.epoch, own), default=0) > shared.ledger.epoch:
+            peers.add(reader.peer)  # Its site waits for those with longer streams.
+    return peers
