@@ -54,6 +54,22 @@ def form():
         yield lambda count: form_islands(stack, count)
 
 
+_former_groups = []
+
+
+@pytest.fixture
+def group_of_one():
+    """Makes this process a default process group, which is never freed. DTensor's cache in the main
+    thread would otherwise hold the last reference to it. A fork from another thread frees that
+    cache, and the child then crashes or hangs on gloo's missing threads."""
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    _former_groups.append(dist.group.WORLD)
+    yield
+    dist.destroy_process_group()
+
+
 @pytest.fixture(autouse=True)
 def _host_in_memory(request):
     """Runs the jobs of a test with the mark `in_memory` on a simulated host, each with the next

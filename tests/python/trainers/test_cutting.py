@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn import functional as F
 
@@ -142,11 +141,9 @@ def test_a_model_may_keep_views_of_its_weights():
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:FSDP is switching", "ignore:When using ``NO_SHARD")
 @pytest.mark.parametrize("version", [1, 2])
-def test_what_fsdp_sets_up_in_its_first_pass_stays(version, request):
+@pytest.mark.usefixtures("group_of_one")
+def test_what_fsdp_sets_up_in_its_first_pass_stays(version):
     from torch.distributed import fsdp
-
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    request.addfinalizer(dist.destroy_process_group)
 
     def saved(is_checked):
         model = network()

@@ -4,7 +4,6 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
@@ -202,19 +201,16 @@ def test_islands_with_identical_batches_are_named_despite_their_dropout(is_same)
 @pytest.mark.parametrize(
     ("clears", "foreach"), [(None, None), (True, None), (False, None), (False, True)]
 )
+@pytest.mark.usefixtures("group_of_one")
 def test_sharded_gradients_are_watched_too(clears, foreach):
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = fully_shard(net(), mesh=init_device_mesh("cpu", (1,)))
-        inner = torch.optim.AdamW(model.parameters(), foreach=foreach)
-        fails = pytest.raises(LoopError, match="zero_grad") if clears is None else nullcontext()
-        with fails, alone() as session:
-            outer = atoll.DiLoCo(session, model, inner, sync_every=10)
-            for x, y in session.batches(DATA, batch_size=8, steps=30):
-                if clears is not None:
-                    inner.zero_grad(set_to_none=clears)
-                loss_of(model, x, y).backward()
-                inner.step()
-                outer.step()
-    finally:
-        dist.destroy_process_group()
+    model = fully_shard(net(), mesh=init_device_mesh("cpu", (1,)))
+    inner = torch.optim.AdamW(model.parameters(), foreach=foreach)
+    fails = pytest.raises(LoopError, match="zero_grad") if clears is None else nullcontext()
+    with fails, alone() as session:
+        outer = atoll.DiLoCo(session, model, inner, sync_every=10)
+        for x, y in session.batches(DATA, batch_size=8, steps=30):
+            if clears is not None:
+                inner.zero_grad(set_to_none=clears)
+            loss_of(model, x, y).backward()
+            inner.step()
+            outer.step()
