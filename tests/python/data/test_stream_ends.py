@@ -27,11 +27,11 @@ def trained(streams, *, overlap, private=False, **limits):
             time.sleep(0.1)
             outer.step()
         outer.finish()
-        return outer.progress.steps, samples
+        return (outer.round, outer.progress.steps), samples
 
     ended, _ = run_islands(train, "".join(streams))
     assert not [error for error in ended.values() if isinstance(error, Exception)]
-    (steps,) = {steps for steps, _ in ended.values()}
+    ((_, steps),) = {end for end, _ in ended.values()}
     return steps, [sample for _, samples in ended.values() for sample in samples]
 
 

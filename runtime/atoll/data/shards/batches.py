@@ -214,12 +214,18 @@ def round_batches(source: StreamSource, own: slice) -> Iterator[Drawn]:
     if method.turn == turn:
         if reader.steps >= steps:
             cursor.warn_missed_steps(method.steps_taken, steps)
+        end_round(source, is_whole=0 < steps <= reader.steps)
+
+
+def end_round(source: StreamSource, *, is_whole: bool) -> None:
+    """Ends the running round, and leaves this island in the same round as the others."""
+    method = source.method
+    method.end_round()
+    epoch = method.stream.epoch, method.ledger.epoch
+    wait_if_short(method, is_whole=is_whole)
+    # If that op has ended the pass, the islands that have not waited are in an empty round.
+    if any(source.cursor.gather(Topic.SHARE, epoch != (method.stream.epoch, method.ledger.epoch))):
         method.end_round()
-        epoch = method.stream.epoch, method.ledger.epoch
-        wait_if_short(method, is_whole=0 < steps <= reader.steps)
-        # If that op has ended the pass, the islands that have not waited are in an empty round.
-        if any(cursor.gather(Topic.SHARE, epoch != (method.stream.epoch, method.ledger.epoch))):
-            method.end_round()
 
 
 class StreamCalls:

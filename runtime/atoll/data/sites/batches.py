@@ -184,11 +184,13 @@ class SiteBatches:
                 claim = replace(claim, content="", is_redrawn=True)
                 self.answer(method, claim=claim, given_up=())
             looked_at = turn.epoch
-            if not trains or self._answer.stops or turn.epoch < (self._answer.first_epoch or 0):
-                sized.end_round(method, is_whole=False)
-            else:
+            if trains and not self._answer.stops and turn.epoch >= (self._answer.first_epoch or 0):
                 batches = self._round_batches(method, source, claim, turn)
                 yield from self._weighed(method, source, batches) if turn.sites > 1 else batches
+            elif isinstance(source, streamed.StreamSource):
+                streamed.end_round(source, is_whole=False)
+            else:
+                sized.end_round(method, is_whole=False)
 
     def _compare(self, roster: Roster | None, claim: Claim, check: Callable[[Claim], None]) -> None:
         """Compares undeclared data with the sites before its own."""
