@@ -27,15 +27,18 @@ if TYPE_CHECKING:
     from atoll.control.progress.counts import Counted
     from atoll.control.progress.state import ProgressState
     from atoll.methods.method import Method
+    from atoll.session import Session
 
 
 class Engine:
     """Wraps a method that has joined. A small island's passes each call on to all its peers."""
 
-    def __init__(self, method: Method, counted: Callable[[], Counted | None], stride: int) -> None:
+    def __init__(
+        self, session: Session, method: Method, counted: Callable[[], Counted | None], stride: int
+    ) -> None:
+        """`session` is the process's. On a small island, the rounds have only one peer's."""
         self.method: Any = method
-        self._rounds, self._stride = method.rounds, stride
-        self.session = self._rounds.session
+        self.session, self._rounds, self._stride = session, method.rounds, stride
         method._counted = lambda: (
             own if (own := counted()) and (own.is_idle or self.steps_in_round) else None
         )

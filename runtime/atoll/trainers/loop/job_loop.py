@@ -182,7 +182,8 @@ class JobLoop:
             method, self._deepspeed = joining.make_method(
                 session, choice, training, self.schedules.plateaus, self._closing
             )
-            engine = Engine(method, training.counted, 1 if isinstance(data, str) else data.stride)
+            stride = 1 if isinstance(data, str) else data.stride
+            engine = Engine(session, method, training.counted, stride)
             self.evaluations = Evaluations(engine, self.kept)
             engine.declare([own.schedule for own in self.schedules.counting], training.wrappers)
             count = Count(planned=planned, job_steps=planned, rounds=choice.rounds)
