@@ -126,7 +126,8 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
                 beta1 = (1 - fresh) * max(beta1, _DAMPED_BETA) if fresh else beta1
             # An island's squared gradient is so many times as noisy as the whole batch's.
             if (noisier := 1 / share if share else steady**2) > 1:
-                beta2 = max(beta2, min(1 - (1 - beta2) / noisier, _MOST_BETA2))
+                most = _filled_beta2(step.taken) if share else _MOST_BETA2
+                beta2 = max(beta2, min(1 - (1 - beta2) / noisier, most))
             values["betas"] = beta1, beta2
             if step.since_empty:  # Adam's bias correction would inflate the first gradients.
                 factor *= 1 - float(beta1) ** step.since_empty
@@ -136,6 +137,12 @@ def applied(group: Mapping[str, Any], plan: Settings, step: Step) -> Applied:
     if share and share < 1:
         quieting = _quieting({**group, **values}, step, share, fresh, is_decoupled=is_decoupled)
     return Applied(lr_factor=factor, values=values, fresh=fresh, pulse=pulse, quieting=quieting)
+
+
+def _filled_beta2(taken: int) -> float:
+    """Returns a beta2 whose average is full after so many steps, as a run without atoll expects of
+    the moment. It takes few values, since torch compiles a step anew for each."""
+    return min(_MOST_BETA2, 1 - 4 / (1 << max(64, taken).bit_length() - 1))
 
 
 def _has_momentum(group: Mapping[str, Any]) -> bool:
