@@ -113,7 +113,8 @@ class Tool:
             assert job.process.wait(2 * PATIENCE_S) == 0, job.log()[-6000:]
 
     def check_result(self, sites, jobs):
-        """The sites end with one adapter, which is as good as that of the plain run."""
+        """The sites end with one adapter, which is as good as that of the plain run. Returns the
+        number of samples that they have trained on."""
         for job in jobs:
             assert job.process.wait(PATIENCE_S) == 0, job.log()[-6000:]
             assert not re.findall(
@@ -129,7 +130,7 @@ class Tool:
         assert base - first > 0.9 * (base - plain) > 1
         audit = launched.atoll("audit", *(site / "logs" for site in sites))
         assert audit.returncode == 0, audit.stdout
-        assert "none twice" in audit.stdout
+        return int(re.search(r"samples: (\d+) used, none twice", audit.stdout)[1])
 
 
 def rates_of(site):
@@ -180,12 +181,13 @@ def test_a_job_survives_a_kill_and_resumes_from_the_tools_checkpoints(tool, tmp_
     (palm / "slow").unlink()
     stored, before = max(checkpoints(palm)), len(rates_of(palm))
     with tool.running(sites, "--no-local-checkpoints", name="again", resumes=True) as jobs:
-        tool.check_result(sites, jobs)
+        samples = tool.check_result(sites, jobs)
     rates = rates_of(palm)[before:]
     sat_out = max(checkpoints(palm)) - stored - len(rates)
     # The others pack into a stream, at whose end an island waits while the other reads its rest.
     assert sat_out == 0 if tool.name == "llamafactory" else sat_out >= 0
-    assert stored + len(rates) >= len(rates_of(tool.plain)) - 2, "no part of an epoch is skipped"
+    steps = min(max(checkpoints(palm)), samples / 4)
+    assert steps >= len(rates_of(tool.plain)) - 2, "no part of an epoch is skipped"
     assert rates[0] == max(rates) < RATE, "the warm-up is not repeated"
     # At a stream's end, a round counts on samples that the other island turns out not to have.
     rises = sum(later > earlier for earlier, later in itertools.pairwise(rates))
