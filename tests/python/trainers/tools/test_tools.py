@@ -130,7 +130,7 @@ class Tool:
         assert base - first > 0.9 * (base - plain) > 1
         audit = launched.atoll("audit", *(site / "logs" for site in sites))
         assert audit.returncode == 0, audit.stdout
-        return int(re.search(r"samples: (\d+) used, none twice", audit.stdout)[1])
+        return int(re.search(r"([\d,]+) used, none twice", audit.stdout)[1].replace(",", ""))
 
 
 def rates_of(site):
