@@ -33,7 +33,10 @@ SLOWEST = 1.5
 
 _ON_ACCELERATOR = ("training/rounds/state/shared.py", "training/rounds/device_mean.py")
 """With an accelerator, these files' vectors would be there."""
-_COPY_CHUNKS = ("chunks.op", "flat.encoded", "flat.lossless", "joining.draft", "stored_objects")
+_COPY_CHUNKS = (
+    *("chunks.op", "flat.encoded", "flat.lossless", "flat.means"),
+    *("joining.draft", "stored_objects"),
+)
 """These modules copy one chunk of a fixed size at a time, which here holds a whole fragment."""
 _LAZY_BYTES = 16 << 20
 """A manifest's buffer is this large, and hardly touched."""
