@@ -132,7 +132,9 @@ def _run_dry(shared: RoundState) -> set[PeerId]:
     """Returns the islands that have nothing left to read in this pass of the job's streams."""
     roster, sources = shared.ledger.roster, shared.stream.sources
     peers = {peer for source in sources for peer in shard_ledgers.run_dry(source)}
-    for reader in roster.readers if roster else ():
+    if roster is None:
+        return peers
+    for reader in roster.readers:
         own = sources[roster.sources_of(reader.site)]
         if min(map(shard_ledgers.epoch, own), default=0) > shared.ledger.epoch:
             peers.add(reader.peer)  # Its site waits for those with longer streams.
