@@ -24,7 +24,7 @@ def trained(streams, *, overlap, private=False, **limits):
         options = {"global_batch_size": BATCH, "collate": list, "private": private}
         for batch in session.batches(streams[session.island], **options, **limits):
             samples += batch
-            time.sleep(0.1)
+            time.sleep(0.1)  # A step's length, on the simulated clock.
             outer.step()
         outer.finish()
         return (outer.round, outer.progress.steps), samples
