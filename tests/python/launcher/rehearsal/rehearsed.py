@@ -45,6 +45,7 @@ if "every-step" in faults:
     outer = atoll.DiLoCo(session, model, inner, sync_every=1)
 else:
     outer = atoll.Auto(session, model, inner, sync_every=10 if "break" in faults else None)
+first_id = partial(bytes, session.peer_id)  # An island has another one after an outage.
 if "same" in faults:
     batches = pairs.split(32)
 else:
@@ -64,12 +65,11 @@ for index, x in enumerate(batches) if "index" in faults else ((0, x) for x in ba
         assert len(kept) < 90, "out of patience"
     if "hang" in faults and outer.position.steps > 20:
         time.sleep(600)
-    began_s = time.monotonic()
     outer.step(None if "no-loss" in faults else loss)
     if "disk" in faults and len(session.view.ids) > 1:
         os.fsync = mock.Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-    if "watchdog" in faults and start() == "1" and time.monotonic() > began_s + 4:
-        raise TimeoutError("a step has taken more than 4 s")
+    if "watchdog" in faults and session.peer_id != first_id():
+        raise TimeoutError("a step has lasted as long as an outage")
     if "break" in faults and outer.position.steps > 283:
         break
 if "same" in faults:

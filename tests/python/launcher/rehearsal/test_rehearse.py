@@ -47,7 +47,11 @@ class User:
         return {one: one.is_file() and one.read_bytes() for one in self.home.rglob("*")}
 
     def start(self, faults, *options):
+        """A rehearsal leaves out the checks that do not fit its time by the machine's clock. With
+        an hour it takes no longer, as each scene ends at an event; but a hang is a silence for a
+        part of that time."""
         script = ["rehearsed.py", faults, str(self.home / "out"), "--api-key", "opensesame"]
+        options = (*options, "--time", "10m" if faults == "hang" else "1h")
         return patience.Popen(
             [sys.executable, "-m", "atoll_launcher", "rehearse", *map(str, options), *script],
             cwd=self.home / "work",
@@ -179,4 +183,4 @@ LATER_FAULTS = {
 @pytest.mark.parametrize("faults", LATER_FAULTS)
 def test_a_fault_that_shows_later_is_named(user, faults):
     link = "10mbit" if "every-step" in faults else "1gbit"
-    assert_fails(user, faults, LATER_FAULTS[faults], "--time", "3m", "--link", link)
+    assert_fails(user, faults, LATER_FAULTS[faults], "--link", link)
