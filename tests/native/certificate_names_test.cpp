@@ -74,9 +74,7 @@ TEST_F(CertificateNames, MatchingNamesAreAccepted) {
   Island a(options_with(1, palm));
   Island b(options_with(2, reef));
   a.engine->expect(b.id, {}, {"atoll://job/island/cove", kReef});  // any one may match
-  b.engine->dial(a.id, {{"127.0.0.1", a.engine->port()}}, {kPalm});
-  a.await_up(b.id);
-  b.await_up(a.id);
+  b.dial_until_up(a, [&] { b.engine->dial(a.id, {{"127.0.0.1", a.engine->port()}}, {kPalm}); });
   EXPECT_EQ(a.engine->stats().rejected.name + b.engine->stats().rejected.name, 0u);
 }
 
@@ -152,9 +150,7 @@ TEST_F(CertificateNames, TheDialerChecksThemOnRepair) {
   Proxy proxy(a.engine->port(), {});
   Island b(options_with(2, reef));
   a.engine->expect(b.id, {}, {kReef});
-  b.engine->dial(a.id, {{"127.0.0.1", proxy.port()}}, {kPalm});
-  a.await_up(b.id);
-  b.await_up(a.id);
+  b.dial_until_up(a, [&] { b.engine->dial(a.id, {{"127.0.0.1", proxy.port()}}, {kPalm}); });
   proxy.redirect(impostor.engine->port());
   proxy.cut_all();
   EXPECT_TRUE(mentions(b.await<Refused>().message, "shows the certificate of '" + kReef + "'"));

@@ -10,6 +10,7 @@
 #include <cstdlib>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <variant>
 #include <vector>
@@ -62,27 +63,12 @@ class Island {
   E await(
       std::function<bool(const E&)> wanted = [](const E&) { return true; },
       Nanos timeout = kTimeout) {
-    const Nanos deadline = monotonic_now() + timeout;
-    while (true) {
-      const auto at = std::find_if(seen_.begin(), seen_.end(), [&](const Event& event) {
-        return std::holds_alternative<E>(event) && wanted(std::get<E>(event));
-      });
-      if (at != seen_.end()) {
-        E event = std::get<E>(*at);
-        seen_.erase(at);
-        return event;
-      }
-      const Nanos left = deadline - monotonic_now();
-      if (left <= 0) {
-        ADD_FAILURE() << "no such event in time";
-        return E{};
-      }
-      pollfd ready{engine->event_fd(), POLLIN, 0};
-      ::poll(&ready, 1, static_cast<int>(left / kMillisecond) + 1);
-      for (Event& event : engine->take_events()) {
-        seen_.push_back(std::move(event));
-      }
-    }
+    const auto event = await_any(
+        [&](const Event& seen) {
+          return std::holds_alternative<E>(seen) && wanted(std::get<E>(seen));
+        },
+        timeout);
+    return event ? std::get<E>(*event) : E{};
   }
   LinkDown await_down(const PeerId& peer) {
     return await<LinkDown>([&](const LinkDown& event) { return event.peer == peer; });
@@ -96,9 +82,23 @@ class Island {
   // Dials the listener and waits until the link is up on both sides.
   void connect_to(Island& listener) {
     listener.engine->expect(id);
-    dial(listener);
+    dial_until_up(listener, [&] { dial(listener); });
+  }
+  // Repeats a dial that runs out of time. Tests shorten that time so that refusals come soon, and a
+  // busy machine may need longer for a handshake.
+  void dial_until_up(Island& listener, const std::function<void()>& attempt) {
+    const auto ends_attempt = [&](const Event& event) {
+      if (const auto* up = std::get_if<LinkUp>(&event)) return up->peer == listener.id;
+      const auto* down = std::get_if<LinkDown>(&event);
+      return down != nullptr && down->peer == listener.id && down->reason == LinkEnd::unreachable;
+    };
+    const Nanos deadline = monotonic_now() + kTimeout;
+    std::optional<Event> end;
+    do {
+      attempt();
+      end = await_any(ends_attempt, deadline - monotonic_now());
+    } while (end && std::holds_alternative<LinkDown>(*end));
     listener.await_up(id);
-    await_up(listener.id);
   }
   [[nodiscard]] LinkStats link_stats(const PeerId& peer) const {
     for (const LinkStats& link : engine->stats().links) {
@@ -148,6 +148,27 @@ class Island {
   std::unique_ptr<Engine> engine;
 
  private:
+  std::optional<Event> await_any(const std::function<bool(const Event&)>& wanted, Nanos timeout) {
+    const Nanos deadline = monotonic_now() + timeout;
+    while (true) {
+      if (const auto at = std::ranges::find_if(seen_, wanted); at != seen_.end()) {
+        Event event = std::move(*at);
+        seen_.erase(at);
+        return event;
+      }
+      const Nanos left = deadline - monotonic_now();
+      if (left <= 0) {
+        ADD_FAILURE() << "no such event in time";
+        return std::nullopt;
+      }
+      pollfd ready{engine->event_fd(), POLLIN, 0};
+      ::poll(&ready, 1, static_cast<int>(left / kMillisecond) + 1);
+      for (Event& event : engine->take_events()) {
+        seen_.push_back(std::move(event));
+      }
+    }
+  }
+
   std::vector<Event> seen_;
 };
 

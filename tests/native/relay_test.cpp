@@ -44,9 +44,7 @@ class RelayedLink : public ::testing::TestWithParam<bool> {
   }
   void link_through(std::uint16_t port) {
     r->engine->carry(b->id, a->id, kTicket);
-    dial_through(port);
-    a->await_up(b->id);
-    b->await_up(a->id);
+    a->dial_until_up(*b, [&] { dial_through(port); });
   }
   void expect_sums(float scale) const {
     const std::vector<float> x(kCount, scale);
@@ -150,9 +148,7 @@ TEST_P(RelayedLink, CanBeReplacedByADirectLink) {
   link_through(r->engine->port());
   a->engine->drop(b->id);
   b->await_down(a->id);
-  a->engine->dial(b->id, "127.0.0.1", b->engine->port());
-  a->await_up(b->id);
-  b->await_up(a->id);
+  a->dial_until_up(*b, [&] { a->dial(*b); });
   EXPECT_EQ(a->link_stats(b->id).relay, std::nullopt);
   EXPECT_EQ(b->link_stats(a->id).relay, std::nullopt);
 }
