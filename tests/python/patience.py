@@ -11,7 +11,7 @@ import os
 import subprocess
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_for
 from time import monotonic  # A simulated host replaces `time.monotonic`.
@@ -32,7 +32,7 @@ def clock() -> float:
         passed_s = monotonic() - _sampled_s
         if passed_s >= _SAMPLE_S:
             _sampled_s += passed_s
-            if passed_s < 4 * _SAMPLE_S and not _is_busy():
+            if passed_s < 4 * _SAMPLE_S and not is_busy(_family()):
                 _idle_s += passed_s
         return _idle_s
 
@@ -92,9 +92,10 @@ def run(command, *, timeout=PATIENCE_S, start=Popen, **options) -> subprocess.Co
     return subprocess.CompletedProcess(command, process.returncode, out, err)
 
 
-def _is_busy() -> bool:
+def is_busy(pids: Iterable[str]) -> bool:
+    """Returns whether a thread of these processes, other than the caller, has work."""
     caller = str(threading.get_native_id())
-    for pid in _family():
+    for pid in pids:
         for thread in _names(f"/proc/{pid}/task"):
             if thread != caller and _stat(f"/proc/{pid}/task/{thread}")[0] in ("R", "D"):
                 return True

@@ -11,6 +11,7 @@ import importlib
 import json
 import logging
 import os
+import runpy
 import signal
 import sys
 import time
@@ -39,6 +40,7 @@ PLAN = {
 }
 OUTPUTS = []
 JOINING_S = 6
+"""How long a step waits for a joiner that has nothing to compute."""
 
 
 class Run:
@@ -50,7 +52,7 @@ class Run:
         self.quirk = self.plan.quirk if self.plan.quirky in ("", island) else ""
         self.rank, self.step = int(os.getenv("RANK", "0")), int
         if self.plan.is_awaited and os.getenv("ATOLL_RESTART", "0") != "0":
-            (self.folder / "back").touch()
+            (self.folder / f"back.{os.getpid()}").touch()
 
     def write(self, name, **values):
         with (self.folder / f"{name}.jsonl").open("a") as file:
@@ -81,11 +83,12 @@ class Run:
         if self.island == self.plan.dies:
             (self.folder / "trains").touch()
             return
-        while not (self.folder / "back").exists():
+        is_busy = runpy.run_path(str(Path(__file__).parents[2] / "patience.py"))["is_busy"]
+        idle_s = 0.0
+        while not (self.folder / "trains").exists() and idle_s < JOINING_S:
             time.sleep(0.1)
-        deadline_s = time.monotonic() + JOINING_S
-        while not (self.folder / "trains").exists() and time.monotonic() < deadline_s:
-            time.sleep(0.1)
+            pids = [file.suffix[1:] for file in self.folder.glob("back.*")]
+            idle_s += 0.1 * (bool(pids) and not is_busy(pids))
 
     def measured(self, model, metrics):
         untimed = ("runtime", "second", "time", "epoch", "num_tokens")
