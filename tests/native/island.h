@@ -49,7 +49,8 @@ inline EngineOptions options_of(unsigned number) {
 class Island {
  public:
   explicit Island(unsigned number) : Island(options_of(number)) {}
-  explicit Island(const EngineOptions& options) : id(options.self) {
+  explicit Island(const EngineOptions& options)
+      : id(options.self), has_short_dials_(options.dial_timeout < EngineOptions{}.dial_timeout) {
     auto created = Engine::create(options);
     if (!created) {
       ADD_FAILURE() << created.error().message;
@@ -84,13 +85,14 @@ class Island {
     listener.engine->expect(id);
     dial_until_up(listener, [&] { dial(listener); });
   }
-  // Repeats a dial that runs out of time. Tests shorten that time so that refusals come soon, and a
-  // busy machine may need longer for a handshake.
+  // Some tests shorten the dial's time so that refusals come soon, and a busy machine may need
+  // longer for a handshake. Only such a dial is repeated; any other must work at once.
   void dial_until_up(Island& listener, const std::function<void()>& attempt) {
     const auto ends_attempt = [&](const Event& event) {
       if (const auto* up = std::get_if<LinkUp>(&event)) return up->peer == listener.id;
       const auto* down = std::get_if<LinkDown>(&event);
-      return down != nullptr && down->peer == listener.id && down->reason == LinkEnd::unreachable;
+      return has_short_dials_ && down != nullptr && down->peer == listener.id &&
+             down->reason == LinkEnd::unreachable;
     };
     const Nanos deadline = monotonic_now() + kTimeout;
     std::optional<Event> end;
@@ -169,6 +171,7 @@ class Island {
     }
   }
 
+  bool has_short_dials_;
   std::vector<Event> seen_;
 };
 
