@@ -47,9 +47,9 @@ class User:
         return {one: one.is_file() and one.read_bytes() for one in self.home.rglob("*")}
 
     def start(self, faults, *options):
-        """A rehearsal leaves out the checks that do not fit its time by the machine's clock. With
-        an hour it takes no longer, as each scene ends at an event; but a hang is a silence for a
-        part of that time."""
+        """A rehearsal leaves out the checks that do not fit its time by the machine's clock.
+        Each scene ends at an event, so an hour is only a limit. The hang gets less, because it
+        shows as a silence for a part of that time."""
         script = ["rehearsed.py", faults, str(self.home / "out"), "--api-key", "opensesame"]
         options = (*options, "--time", "10m" if faults == "hang" else "1h")
         return patience.Popen(
