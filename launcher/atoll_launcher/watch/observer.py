@@ -38,6 +38,8 @@ from atoll_launcher.watch.verdict import (
 )
 
 POLL_S = 0.5
+_FEW_MEMBERS, _MOST_POLLS = 4, 4
+"""Every launcher asks for all members' reports, so in a larger job each asks less often."""
 CALL_TIMEOUT_S = 10.0
 RETRY_S = 1.0
 DIAGNOSE_S = 30.0
@@ -492,7 +494,8 @@ class Observer:
                     else no_coordinator_verdict(self._watched, now_s - for_s, now_s, stranded)
                 )
                 self._announce(self.verdict, self.verdict.head.level, now_s)
-            await asyncio.sleep(POLL_S)
+            members = len(self._latest.members) if self._latest else 0
+            await asyncio.sleep(POLL_S * min(_MOST_POLLS, max(1.0, members / _FEW_MEMBERS)))
             await self._channels.close_replaced()
 
     async def _tls_failure(self) -> str:

@@ -164,6 +164,11 @@ class Connection(CollectiveCalls):
         """Waits until the view's number differs from `epoch`. Raises DeadlineExceeded."""
         self._client.wait(lambda membership: membership.view.epoch != epoch, timeout_s)
 
+    @property
+    def has_link_figures(self) -> bool:
+        """Whether the members' first probes are over. Used by training methods."""
+        return self._client.membership().links_measured
+
     def wait_for_links(self, timeout_s: float) -> bool:
         """Waits until the members have measured their links, and returns whether they have.
 

@@ -133,9 +133,11 @@ def weights_of(model):
 
 
 def main(plans, update_of=update_of):
-    updates = [
-        update_of([AtollCallback(atoll.Auto, sync_every=8, codec="fp32")], **plan) for plan in plans
-    ]
+    def callback(plan):  # A trainer that notes its rows is no longer a library's own.
+        divide = {"divide": "mean"} if plan.get("kills") else {}
+        return AtollCallback(atoll.Auto, sync_every=8, codec="fp32", **divide)
+
+    updates = [update_of([callback(plan)], **plan) for plan in plans]
     for plan, (job, steps) in zip(plans, updates, strict=True) if ISLAND == "island-0" else ():
         alone, steps_alone = update_of([], **plan)
         distance = float((job - alone).norm() / alone.norm())

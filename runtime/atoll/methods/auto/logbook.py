@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from atoll.methods.auto import decisions
 from atoll.methods.auto.controller import AutoController
+from atoll.methods.auto.policy import HISTORY
 
 if TYPE_CHECKING:
     from atoll.control.progress.settings import Settings
@@ -19,8 +20,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _ROUNDS_BETWEEN_LINES = 8
-_TIMED_EXCHANGES = 3
-"""The link is judged after so many exchanges, whose median leaves out the first one's warm-up."""
+_TIMED_EXCHANGES, _REPORTED_ROUNDS = 3, 2
+"""The link is judged after the first many exchanges. One of them must have had no probe beside it,
+and its time is known the second many rounds later."""
 
 
 class Logbook:
@@ -31,7 +33,7 @@ class Logbook:
         assert isinstance(rounds.controller, AutoController)
         self._rounds, self._policy, self._fragments = rounds, rounds.controller.policy, fragments
         self._recorded, self._has_named_former = -1, False
-        self._judged_islands = 1
+        self._judged_islands, self._probed_round = 1, 0
         self._told: tuple[int, float, object] = (0, math.inf, None)  # round, steps, the rest
 
     @property
@@ -91,7 +93,10 @@ class Logbook:
         session, progress_state = self._rounds.session, self._rounds.controller.progress_state
         islands = len(self._rounds.shared.ledger.shares)
         timed = len(progress_state.memory.get("exchanges", ()))
-        if islands > self._judged_islands and timed >= _TIMED_EXCHANGES:
+        if not session.has_link_figures:
+            self._probed_round = self._rounds.running
+        is_clean = timed == HISTORY or self._rounds.round > self._probed_round + _REPORTED_ROUNDS
+        if islands > self._judged_islands and timed >= _TIMED_EXCHANGES and is_clean:
             self._judged_islands = islands
             is_oldest = session.view.ids[:1] == (session.peer_id,)
             if is_oldest and (warning := self._policy.too_few_rounds(progress_state, islands)):

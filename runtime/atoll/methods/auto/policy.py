@@ -286,11 +286,13 @@ def _fastest_step_s(memory: Mapping[str, Any]) -> float:
 def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:
     """Returns the duration of an exchange in the fastest island's steps, or 0 if unknown.
 
-    More bits are assumed to take longer in proportion, and fewer bits just as long.
+    More bits are assumed to take longer in proportion, and fewer bits just as long. The first
+    exchanges warm up and share their link with probes, so of those the fastest counts.
     """
     step_s = _fastest_step_s(memory)
     seconds = [s * max(1.0, _bits(codec) / bits) for s, bits in memory.get("exchanges", ())]
-    return float(median_low(seconds) / step_s) if seconds and step_s else 0.0
+    typical = median_low if len(seconds) == HISTORY else min
+    return float(typical(seconds) / step_s) if seconds and step_s else 0.0
 
 
 def own_steps(memory: Mapping[str, Any]) -> float:

@@ -10,6 +10,7 @@ Thread: the user's.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -52,42 +53,84 @@ class StepCounts:
 
 @torch.no_grad()
 def mix_squares(optimizer: torch.optim.Optimizer, group: Group, mix: Quieting) -> None:
-    """Lets the next step advance kept * exp_avg_sq + added * exp_avg^2 in place of exp_avg_sq."""
+    """Lets the next step advance kept * exp_avg_sq + added * exp_avg^2 in place of exp_avg_sq.
+
+    In 16 bits, Adam's addition is about half of the last bit, so only large squares count. Two
+    parts of it would each be rounded away, and their sum varies too little. So there this adds the
+    square of one blend, which rounds as that of the whole batch's gradient does.
+    """
     alike: defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]] = defaultdict(list)
-    scale = getattr(optimizer, "grad_scale", None)  # A fused step unscales by itself.
-    for tensor in group["params"]:
-        if tensor.grad is None or not (state := optimizer.state.get(tensor)):
+    for square, exp_avg, gradient in _moments_of(optimizer, group):
+        if gradient is None:
+            alike[type(square), square.device, square.dtype].append((square, exp_avg))
             continue
-        pair = _real(state["exp_avg_sq"]), _real(state["exp_avg"])
-        if pair[0].dtype.itemsize == 2 and (gradient := _real(tensor.grad)).shape == pair[0].shape:
-            gradient = gradient if scale is None else gradient / scale.to(gradient.device)
-            _mix_coarse(*pair, gradient.to(pair[0].dtype), group, mix)
-        else:
-            alike[type(pair[0]), pair[0].device, pair[0].dtype].append(pair)
+        (p, q), kept = mix.blend, mix.kept * float(group["betas"][1])
+        _add_square(square, gradient.add(exp_avg, alpha=q / p), group, kept=kept, added=p * p)
+        _take_off_next_square(square, gradient, group)
     for pairs in alike.values():
         squares, momenta = zip(*pairs, strict=True)
         torch._foreach_mul_(squares, mix.kept)
         torch._foreach_addcmul_(squares, momenta, momenta, mix.added)
 
 
-def _mix_coarse(
-    square: torch.Tensor, exp_avg: torch.Tensor, gradient: torch.Tensor, group: Group, mix: Quieting
-) -> None:
-    """Rounds the second moment as the script's Adam does with the whole batch's gradient.
+@torch.no_grad()
+def round_as_single_steps(optimizer: torch.optim.Optimizer, group: Group, turns: int) -> None:
+    """Lets a second moment of 16 bits advance by `turns` of the script's additions, each rounded.
 
-    In 16 bits, Adam's addition is about half of the last bit, so only large squares count. Two
-    parts of it would each be rounded away, and their sum varies too little. So this adds the square
-    of one blend, and takes off again what the step is about to add.
+    It rounds most of those away, and stays small. One large addition would count, and so shorten
+    the steps by a quarter.
     """
-    beta2, (p, q) = float(group["betas"][1]), mix.blend
-    kept, blend = mix.kept * beta2, gradient.add(exp_avg, alpha=q / p)
-    if group.get("fused"):  # It rounds once, and the others round twice.
-        square.lerp_(blend.square_().mul_(p * p / (1 - kept)), 1 - kept)
-        square.lerp_(torch.square(gradient, out=blend), 1 - 1 / beta2)
+    together = float(group["betas"][1])
+    beta2 = together ** (1 / turns)
+    for square, _, gradient in _moments_of(optimizer, group):
+        if gradient is not None and beta2 > 0:
+            _add_square(single := square.clone(), gradient, group, kept=beta2, added=1 - beta2)
+            square.lerp_(single, (1 - together) / (1 - beta2))
+            _take_off_next_square(square, gradient, group)
+
+
+def _moments_of(
+    optimizer: torch.optim.Optimizer, group: Group
+) -> Iterator[tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]]:
+    """Yields the second and the first moments that the next step will advance. Those of 16 bits
+    come with their gradient."""
+    scale = getattr(optimizer, "grad_scale", None)  # A fused step unscales by itself.
+    for tensor in group["params"]:
+        if tensor.grad is None or not (state := optimizer.state.get(tensor)):
+            continue
+        square, exp_avg = _real(state["exp_avg_sq"]), _real(state["exp_avg"])
+        if square.dtype.itemsize == 2 and (gradient := _real(tensor.grad)).shape == square.shape:
+            gradient = gradient if scale is None else gradient / scale.to(gradient.device)
+            yield square, exp_avg, gradient.to(square.dtype)
+        else:
+            yield square, exp_avg, None
+
+
+def _add_square(
+    square: torch.Tensor, gradient: torch.Tensor, group: Group, *, kept: float, added: float
+) -> None:
+    """Rounds as the group's Adam does: a fused one once, and the others twice."""
+    if group.get("fused"):
+        square.lerp_(gradient.square().mul_(added / (1 - kept)), 1 - kept)
     else:
-        square.mul_(kept).addcmul_(blend, blend, value=p * p)
-        square.addcmul_(gradient, gradient, value=beta2 - 1).div_(beta2)
+        square.mul_(_as_factor(kept, square, group)).addcmul_(gradient, gradient, value=added)
+
+
+def _take_off_next_square(square: torch.Tensor, gradient: torch.Tensor, group: Group) -> None:
+    """Takes off what the step is about to add."""
+    beta2 = float(group["betas"][1])
+    if group.get("fused"):
+        square.lerp_(gradient.square(), 1 - 1 / beta2)
+    else:
+        square.addcmul_(gradient, gradient, value=beta2 - 1)
+        square.div_(_as_factor(beta2, square, group))
     square.clamp_min_(0)
+
+
+def _as_factor(factor: float, square: torch.Tensor, group: Group) -> float:
+    """On a CPU, `foreach` rounds its factor to the tensor's type."""
+    is_rounded = group.get("foreach") and square.is_cpu
+    return float(square.new_tensor(factor)) if is_rounded else factor
 
 
 def correct_momentum(

@@ -25,8 +25,7 @@ from atoll.model import remote
 from atoll.model.optimizer_kinds import can_hook, is_wrapper, kind_of, overrides_step
 from atoll.model.optimizers import begins_step, kinds_of, name_of, parts_of, state_of, stepped_by
 from atoll.restoring.schedules import copy_of
-from atoll.training.job import stepping
-from atoll.training.job.adam_moments import StepCounts, correct_momentum, mix_squares, scale_counts
+from atoll.training.job import adam_moments, stepping
 from atoll.training.job.inner_rules import Quieting, Step, applied, momentum_correction
 from atoll.training.job.pace import Pace
 
@@ -206,9 +205,9 @@ class _Hooks:
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the applied value
         self._damped: list[tuple[Group, float]] = []
         self._quieted: list[tuple[Group, Quieting]] = []
-        self._in_turns: list[Group] = []  # those whose counts the step scales
+        self._in_turns: list[tuple[Group, bool]] = []  # with whether their moments round
         self._scaled_by = 0
-        self._counts, self.is_quiet = StepCounts(), False
+        self._counts, self.is_quiet = adam_moments.StepCounts(), False
         self._tensors: dict[tuple[int, str], torch.Tensor] = {}
         self._products: dict[int, tuple[int, torch.Tensor, float]] = {}  # see `_before_change`
         self._eager = cast("Any", torch.compiler).disable
@@ -305,7 +304,7 @@ class _Hooks:
                 factor, values = factor * quieting.lr_factor, {**values, **quieting.values}
                 self._quieted.append((group, quieting))
             if step.turns and "betas" in values and self._kind.is_torch_adam and not is_remote:
-                self._in_turns.append(group)
+                self._in_turns.append((group, step.is_coarse and step.can_damp))
             values["lr"] = self._scaled(number, rate, factor)
             if "betas" in values:
                 values["betas"] = self._like_own(number, group["betas"], values["betas"])
@@ -329,11 +328,13 @@ class _Hooks:
             owner.pace.before_step(optimizer)
         self._apply(optimizer, self._since_empty)
         self._scaled_by = owner.pace.turns
-        for group in self._in_turns:
-            scale_counts(optimizer, group, 1 / self._scaled_by)
+        for group, is_coarse in self._in_turns:
+            adam_moments.scale_counts(optimizer, group, 1 / self._scaled_by)
+            if is_coarse:
+                adam_moments.round_as_single_steps(optimizer, group, self._scaled_by)
         for group, quieting in self._quieted:
             if quieting.added:
-                mix_squares(optimizer, group, quieting)
+                adam_moments.mix_squares(optimizer, group, quieting)
 
     def _adds_gradients(self, group: Group, is_remote: bool) -> bool:
         """Returns whether a step of torch's Adam adds exactly the gradients to `exp_avg`."""
@@ -387,7 +388,7 @@ class _Hooks:
         self._owner.pace.after_step()
         scale = options.get("grad_scale", 1.0)  # DeepSpeed's CPUAdam clips in its kernel.
         for group, fresh in self._damped:
-            correct_momentum(optimizer, group, momentum_correction(fresh), scale)
+            adam_moments.correct_momentum(optimizer, group, momentum_correction(fresh), scale)
         if not self._has_warned and self._has_set_rate():
             self._has_warned = True
             logger.warning(
@@ -418,8 +419,8 @@ class _Hooks:
         self._quieted.clear()
         groups, self._in_turns, turns, self._scaled_by = self._in_turns, [], self._scaled_by, 0
         if turns and (optimizer := self.optimizer()) is not None:
-            for group in groups:
-                scale_counts(optimizer, group, turns)
+            for group, _ in groups:
+                adam_moments.scale_counts(optimizer, group, turns)
         while self._replaced:
             group, key, own, used = self._replaced.pop()
             if own is None:

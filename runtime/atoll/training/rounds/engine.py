@@ -405,7 +405,7 @@ class Rounds:
         own = share_of(self.shared.ledger, self.session.peer_id, ahead=self.running > self.round)
         share, own = (share, own) if self.has_share else ((), Share(peer=own.peer))
         self.share, self.sizes, self.turns = share, own.sizes, own.turns
-        self.accounting.commands.rate.pace.take_turns(own.turns)
+        self.script.take_turns(own.turns)
 
     def begin_share(self, batches: int) -> None:
         """Sets the length of the running round to at most `batches` inner steps."""
@@ -487,6 +487,7 @@ class Rounds:
         self.shared.state.close()
         self.accounting.commands.rate.release()
         self.checks.outliers.close()
+        self.script.take_turns(0)
         self.script.room.close()
 
     # --- the rest of a schedule's `Controls`, and views of the parts ------------------------------

@@ -76,11 +76,13 @@ _BY_COUNT = "each.sum() / (count if count is not None else (labels >= 0).sum())"
 @dataclass(frozen=True)
 class Loss:
     """`adds_up` is the `divide=` that a user may pass for a script's own loss, or whether atoll
-    knows by itself that a library's does."""
+    knows by itself that a library's does. Small gradients need a higher `rate`, or the weights
+    would round their updates."""
 
     text: str
     adds_up: str | bool = False
     layers: str = ""
+    rate: float = 1e-4
 
 
 LOSSES = {
@@ -268,7 +270,7 @@ _DPO = (
 )
 _TRLS = {
     "SFT": Loss(f"{_SFT}model = llama()", True),
-    "DFT": Loss(f"{_SFT}model, more = llama(), dict(loss_type='dft')", True),
+    "DFT": Loss(f"{_SFT}model, more = llama(), dict(loss_type='dft')", True, rate=2e-3),
     "SFT of experts": Loss(f"{_SFT}model = mixture()"),
     "DPO": Loss(_DPO, True),
     "other DPOs": Loss(f"{_DPO}more = dict(loss_type=['hinge', 'ipo', 'robust'])", True),
@@ -284,6 +286,7 @@ _TRLS = {
         "data = table(lambda n: dict(prompt=text(2), completion=text(n), label=n > 1))\n"
         "Trainer, Arguments, IS_SHUFFLED = trl.KTOTrainer, trl.KTOConfig, False\n"
         "model, parts['ref_model'] = llama(), llama()\n",
+        rate=2e-3,
     ),
     "reward": Loss(
         _PAIRS + "Trainer, Arguments = trl.RewardTrainer, trl.RewardConfig\n"
@@ -347,7 +350,7 @@ def drawn(library: str, draw: Draw, processes: int = 1) -> Recipe:
         rows=rows,
         batch=batch,
         accumulate=accumulate,
-        rate=1e-4 / (batch if "sum" in name else 1),
+        rate=loss.rate / (batch if "sum" in name else 1),
         is_shuffled=draw("shuffle", False, True, p=0.4),
         every=draw("sync_every", 2, 1, 4, p=0.6),
         divide=divide or True,

@@ -17,7 +17,7 @@ MEANS = torch.tensor([0.0, 0.3, 1.0, 10.0])[:, None]
 """Each row of the weight has a mean gradient, in units of the noise of the whole batch."""
 
 
-def moves_of(gradients, plan=None, share=1.0, make=torch.optim.AdamW, step=None):
+def moves_of(gradients, plan=None, share=1.0, make=torch.optim.AdamW, step=None, turns=0):
     """Returns each step's move, and the optimizer."""
     weight = torch.nn.Parameter(torch.zeros_like(gradients[0]))
     inner, moves = make([weight], lr=1.0), []
@@ -25,6 +25,7 @@ def moves_of(gradients, plan=None, share=1.0, make=torch.optim.AdamW, step=None)
         hooks = InnerStep(inner, acts=True)
         hooks.find_share_with(lambda: share)
         hooks.adjust(plan)
+        hooks.pace.take_turns(turns)
     for gradient in gradients:
         weight.data.zero_()
         set_gradient = partial(setattr, weight, "grad", gradient.clone())
@@ -122,10 +123,7 @@ WAYS = {"single": {"foreach": False}, "foreach": {"foreach": True}, "fused": {"f
 @pytest.mark.integration
 @pytest.mark.sampled("foreach-0.999-4", "fused-0.999-4")
 @pytest.mark.parametrize("islands", [2, 4, 8])
-@pytest.mark.parametrize(
-    ("way", "beta2"),
-    [*itertools.product(WAYS, [0.999]), *itertools.product(["single", "fused"], [0.99, 0.95])],
-)
+@pytest.mark.parametrize(("way", "beta2"), [*itertools.product(WAYS, [0.999, 0.99, 0.95])])
 def test_in_bf16_the_steps_stay_as_long_as_the_whole_batchs(way, beta2, islands):
     """Alone, such a second moment soon rounds most squares away, and stays at a power of two."""
     make = partial(torch.optim.AdamW, betas=(0.9, beta2), weight_decay=0, **WAYS[way])
@@ -135,6 +133,23 @@ def test_in_bf16_the_steps_stay_as_long_as_the_whole_batchs(way, beta2, islands)
     mean = moves_of(gradients.bfloat16(), QUIET, 1 / islands, make)[0].float().mean(1)
     for steps in (slice(40, 300), slice(900, None)):
         torch.testing.assert_close(lengths(mean[steps]), lengths(alone[steps]), rtol=0.07, atol=0)
+
+
+@pytest.mark.integration
+@pytest.mark.sampled("foreach-0.999-4", "fused-0.999-4")
+@pytest.mark.parametrize("turns", [2, 4, 8])
+@pytest.mark.parametrize(("way", "beta2"), [*itertools.product(WAYS, [0.999]), ("fused", 0.95)])
+def test_in_bf16_a_turn_has_the_second_moment_of_the_recipe(way, beta2, turns):
+    make = partial(torch.optim.AdamW, betas=(0.9, beta2), weight_decay=0, **WAYS[way])
+    gradients = (gradients_of([1], steps=2400)[0] * 2 ** torch.linspace(0, 1, 200)).bfloat16()
+
+    def divisors(steps, **options):
+        inner = moves_of(steps, make=make, **options)[1]
+        return next(iter(inner.state.values()))["exp_avg_sq"].float().sqrt().mean(1)
+
+    for steps in (gradients[:320], gradients):
+        in_turns = divisors(steps[::turns], plan={}, turns=turns)
+        torch.testing.assert_close(in_turns, divisors(steps), rtol=0.07, atol=0)
 
 
 @pytest.mark.parametrize("plan", [QUIET, QUIET | {"fresh": 0.25}], ids=["plain", "damped"])

@@ -7,6 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from atoll.model.norm_momentum import NormMomentum
 from atoll.training.job.inner_step import InnerStep
 from atoll.training.job.pace import next_pace
 
@@ -78,3 +79,20 @@ def test_adams_state_stays_that_of_the_recipe_however_many_take_turns(with_closu
             alone.step()
     torch.testing.assert_close(inner.state[weights], alone.state[plain], rtol=1e-4, atol=0)
     assert inner.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+@pytest.mark.parametrize("kind", [torch.nn.BatchNorm1d, torch.nn.InstanceNorm1d])
+def test_running_statistics_reach_as_far_back_as_the_recipes(kind):
+    layer, alone = (kind(3, track_running_stats=True) for _ in range(2))
+    norms, batch = NormMomentum(torch.nn.Sequential(layer)), torch.rand(4, 3, 5) + 7
+    for turns, scheduled in [(4, None), (4, None), (3, 0.02), (0, None), (8, None), (2, 0.3)]:
+        if scheduled:
+            layer.momentum = alone.momentum = scheduled
+        norms.take_turns(turns)
+        layer(batch)
+        for _ in range(turns or 1):
+            alone(batch)
+        torch.testing.assert_close(layer.running_mean, alone.running_mean)
+        torch.testing.assert_close(layer.running_var, alone.running_var)
+    norms.take_turns(0)
+    assert layer.momentum == 0.3

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from atoll.model.copies import WeightCopies
+from atoll.model.norm_momentum import NormMomentum
 from atoll.training.rounds.script import device_room
 from atoll.training.rounds.script.inner_loop import InnerLoop
 from atoll.training.rounds.script.model_checks import ModelChecks
@@ -52,6 +53,7 @@ class ScriptSide:
         self._once, self._is_first = shared.session.sibling.once, shared.session.sibling.is_first
         self.copies = self._once(lambda: WeightCopies(model, inner, shared.name))
         self.constraints = self.copies.constraints
+        self._norms = NormMomentum(model)
         self.projected = ProjectedTheta(shared, self.copies)
         self._model_checks = ModelChecks(model, shared.name, shared.attached.frozen_watch)
         self._merged, self._announcers = shared.index, dict[int, Callable[[], None]]()
@@ -93,6 +95,12 @@ class ScriptSide:
         self._scale.ramp_fresh()
 
     # --- a step -----------------------------------------------------------------------------------
+
+    def take_turns(self, turns: int) -> None:
+        """Lets each own step stand for those of so many islands. 0 ends that."""
+        self._scale.pace.take_turns(turns)
+        if self._is_first:
+            self._norms.take_turns(turns)
 
     def after_step(self, steps: int, loss: torch.Tensor | float | None) -> None:
         """Checks the script's step, and moves its schedules along. Raises MisuseError."""
