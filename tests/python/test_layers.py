@@ -96,6 +96,14 @@ FORBIDDEN_INCLUDE = re.compile(
     r'^\s*#\s*include\s*[<"]((?:Python\.h|pybind11/|grpc|torch/|ATen/)[^>"]*)', re.MULTILINE
 )
 
+# What an adapter neither imports nor gets from the job loop, and the calls that reach any member.
+LOOP_PARTS = {"Session", "Method", "Driver", "Engine", "Feeding", "Place", "LastModel"}
+LOOP_PARTS |= {"Schedules", "Evaluations", "KeptState"}
+BEHIND_THE_LOOP = re.compile(
+    r"atoll\.(training|session|trainers\.loop\.(driver|engine|feeding|place|last_model|count))\b"
+)
+BY_NAME = re.compile(r"(^(getattr|setattr|delattr|vars)|\.(set|wrap))$")
+
 SESSION_MAKER = re.compile(r"(Session|open_alone|open_session|atoll\.join)\(")
 
 Rule = Callable[[Path], Iterator[str]]
@@ -299,19 +307,65 @@ def schedules_stay_out_of_the_shared_state(root: Path) -> Iterator[str]:
                 yield f"{path.relative_to(root)}:{node.lineno}: add what it needs to `Controls`"
 
 
-def adapters_know_only_the_job_loop(root: Path) -> Iterator[str]:
-    base = root / "runtime"
+def calls_for_adapters() -> set[str]:
+    """Returns the public members of `JobLoop`, apart from those that give one of its parts."""
+    tree = parse(ROOT / "runtime/atoll/trainers/loop/job_loop.py")
+    (loop,) = (node for node in tree.body if getattr(node, "name", "") == "JobLoop")
+    return {"chooses"} | {
+        node.name
+        for node in loop.body
+        if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")
+        if LOOP_PARTS.isdisjoint(re.findall(r"\w+", ast.unparse(node.returns)))
+    }
+
+
+def is_loop(node: ast.AST, names: set[str]) -> bool:
+    """Whether an expression is a new `JobLoop`, any object's `rounds`, or has one of the names."""
+    text = ast.unparse(node.func if isinstance(node, ast.Call) else node)
+    return text == "JobLoop" or text.endswith(".rounds") or text in names
+
+
+def loops_in(function: ast.AST, held: set[str]) -> set[str]:
+    """Returns a function's names for a `JobLoop`: those that its object has `held`, arguments of
+    that type, and whatever is assigned one."""
+    names = set(held)
+    for node in ast.walk(function):
+        if isinstance(node, ast.arg) and "JobLoop" in ast.unparse(node):
+            names.add(node.arg)
+    for node in ast.walk(function):
+        if isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr) and node.value:
+            for left in getattr(node, "targets", None) or [node.target]:
+                pairs = zip(*(getattr(x, "elts", [x]) for x in (left, node.value)), strict=False)
+                names |= {ast.unparse(target) for target, value in pairs if is_loop(value, names)}
+    return names
+
+
+def reaches_into_loop(node: ast.AST, names: set[str], calls: set[str]) -> bool:
+    match node:
+        case ast.Attribute(owner, name, ast.Load()):
+            return name not in calls and is_loop(owner, names)
+        case ast.Attribute(owner):
+            return is_loop(owner, names) or is_loop(getattr(owner, "value", owner), names)
+        case ast.Call(function, [owner, *_]):
+            return is_loop(owner, names) and bool(BY_NAME.search(ast.unparse(function)))
+    return False
+
+
+def adapters_use_only_the_calls_of_the_job_loop(root: Path) -> Iterator[str]:
+    base, calls = root / "runtime", calls_for_adapters()
     for path in python_files(base / "atoll/trainers"):
         if path.parent.name in ("loop", "state") and path.parent.parent.name == "trainers":
             continue
-        found = [line for line, name in imports(path, base) if name.startswith("atoll.training")]
-        for node in ast.walk(parse(path)):
-            if isinstance(node, ast.Attribute) and node.attr in ("method", "engine"):
-                found += [node.lineno] * bool(
-                    re.search("(loop|job|rounds)$", ast.unparse(node.value))
-                )
-        for line in found:
-            yield f"{path.relative_to(root)}:{line}: add what it needs to `JobLoop` or its records"
+        found = [(line, name) for line, name in imports(path, base) if BEHIND_THE_LOOP.match(name)]
+        for top in parse(path).body:
+            functions = top.body if isinstance(top, ast.ClassDef) else [top]
+            held = {name for one in functions for name in loops_in(one, set()) if "." in name}
+            for function in functions:
+                names = loops_in(function, held)
+                uses = (one for one in ast.walk(function) if reaches_into_loop(one, names, calls))
+                found += [(use.lineno, ast.unparse(use)) for use in uses]
+        for line, use in found:
+            yield f"{path.relative_to(root)}:{line}: uses {use}; give `JobLoop` a call for that"
 
 
 def only_sessions_use_a_sessions_private_members(root: Path) -> Iterator[str]:
@@ -439,7 +493,7 @@ RULES: list[Rule] = [
     frames_is_the_only_door_to_the_interpreter,
     imports_form_no_circle,
     schedules_stay_out_of_the_shared_state,
-    adapters_know_only_the_job_loop,
+    adapters_use_only_the_calls_of_the_job_loop,
     only_sessions_use_a_sessions_private_members,
     pure_parts_import_nothing_impure,
     runtime_never_prints,
@@ -508,8 +562,22 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (imports_form_no_circle, f"{TRAINING}/rounds/b.py", "if TYPING:\n    from .a import A"),
     (imports_form_no_circle, "runtime/atoll/errors.py", "from .control.membership import other"),
     (imports_form_no_circle, "launcher/atoll_launcher/b.py", "from . import main"),
-    (adapters_know_only_the_job_loop, "runtime/atoll/trainers/a.py", "self._loop.method.round"),
-    (adapters_know_only_the_job_loop, "runtime/atoll/trainers/a.py", "import atoll.training.job"),
+    *(
+        (adapters_use_only_the_calls_of_the_job_loop, "runtime/atoll/trainers/a.py", text)
+        for text in (
+            "import atoll.training.job",
+            "from atoll.trainers.loop import driver",
+            "callback.rounds.method.round",
+            "def f(x: JobLoop):\n    x.session.report()",
+            "def f(x: JobLoop):\n    x._place.restore()",
+            "def f(x: JobLoop):\n    x.chooses = True",
+            "def f(x: JobLoop):\n    x.round.counts = None",
+            "def f(x: JobLoop):\n    getattr(x, '_kept')",
+            "def f():\n    x = JobLoop(choice)\n    x.join()",
+            "class A:\n    def f(self, x: JobLoop):\n        self.a, self.b = 1, x\n"
+            "    def g(self):\n        y = self.b\n        y.kept.warn(self.a.kept)",
+        )
+    ),
     (schedules_stay_out_of_the_shared_state, f"{TRAINING}/rounds/timing/a.py", "r.shared.state"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "self._session._ops()"),
     (only_sessions_use_a_sessions_private_members, "runtime/atoll/a.py", "s = Session()\ns._x"),

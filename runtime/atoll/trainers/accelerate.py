@@ -20,21 +20,19 @@ from accelerate.utils import send_to_device
 from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch.nn.parallel import DistributedDataParallel
 
-from atoll.data.batches import Limits
 from atoll.data.ranks import DataRank, data_rank_of
 from atoll.data.spare import spare_batches
 from atoll.errors import MisuseError
 from atoll.model.objects.packed import Packed, Unsendable
 from atoll.model.optimizers import unwrapped
-from atoll.restoring import frames
-from atoll.restoring.script_loops import bound
 from atoll.system.libraries import releases
 from atoll.system.libraries.overrides import Overrides
-from atoll.trainers.loaders import data_of, draw_as, note_tokenizer
+from atoll.trainers.loaders import data_of, note_tokenizer
 from atoll.trainers.loop.job_loop import JobLoop
 from atoll.trainers.loop.joining import Choice, Divide, Start, Training
 from atoll.trainers.loop.records import Batch, Passed, Step
 from atoll.trainers.loop.schedules import Schedule
+from atoll.trainers.loop.script_passes import ScriptPasses
 
 if TYPE_CHECKING:
     import torch
@@ -42,7 +40,6 @@ if TYPE_CHECKING:
 
     from atoll.data.sites.private import Private
     from atoll.methods.method import Method
-    from atoll.restoring.kept_variables import KeptVariable
 
 logger = logging.getLogger(__name__)
 releases.require(releases.ACCELERATE)
@@ -52,13 +49,6 @@ _IN_TURNS = (
     "The loop's body runs only in this island's turns, so its own counters and averages advance "
     "more slowly; loader.rounds.steps_done is the job's step"
 )
-_WORDS = {
-    "calls": "{}",
-    "count": "",
-    "steps": "{}.rounds.steps_done",
-    "leaving": "{}.rounds.session.leaving",
-}
-"""What a warning advises, with the script's name for its loader."""
 
 
 def on_island(
@@ -128,15 +118,13 @@ class IslandLoader:
         """Gives the job's `method`, `session`, `steps_done` and `total_steps` during training."""
         self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
         self._loader, (self._epochs, self._steps), self._seed = loader, length, seed
-        self._overrides, self._loops = Overrides(), 0
+        self._overrides, self._passes = Overrides(), ScriptPasses(rounds, loader, *length)
         self._loss: torch.Tensor | None = None
         self._resumed: dict[str, Any] | None = None
-        self._variables: list[KeptVariable] = []
-        self._has_begun = self._is_unfinished = False
+        self._has_begun = False
         self._first_count = 0  # Accelerate's count of batches before this step's first
         self._batch = Batch(None, 0, Step())
-        self._own_passes = 0  # over a loader that the script keeps
-        rounds.schedules.note(own.scheduler for own in self._schedules)
+        rounds.note_schedules(own.scheduler for own in self._schedules)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
 
@@ -153,66 +141,25 @@ class IslandLoader:
 
     def keep(self, *names: str) -> None:
         """Saves and restores variables of the script, as `Session.keep` does."""
-        if self.rounds.is_training:
-            self.rounds.session.keep(*names)
-        else:
-            self._variables += bound(names)
+        self._passes.keep(names)
 
     def epochs(self) -> Iterator[int]:
         """Yields the job's epochs from its present one on, as `Session.epochs` does."""
         self._begin()
-        rounds = self.rounds
-        while rounds.is_training and not rounds.session.wind_down.has_halted:
-            script = rounds.session.script
-            if (start := script.next_epoch(self._epochs or 1, self._loops)) is None:
-                break
-            self._loops = start.passes
-            rounds.session.draws.skip_to(f"pass {start.passes}")
-            yield start.epoch
-            script.after_epoch()
+        yield from self._passes.epochs()
         self.close()
 
     def __iter__(self) -> Iterator[Any]:
         self._begin()
-        self._loops += 1
-        rounds, batches = self.rounds, self._batches()
-        if not rounds.is_training:
-            return
-        session, script = rounds.session, rounds.session.script
-        if rounds.supply:
-            limits = Limits(steps=self._steps) if self._steps else Limits(epochs=self._loops)
-            script.after_epoch()
-            if self._is_unfinished and not self._steps:  # The script has left its last loop.
-                rounds.end_epoch(rounds.now.epoch)
-            script.begin(limits, counts_passes=not self._steps)
-            batches = script.following(batches, rounds.restore_model, self._spare)
-            session.draws.enter()
-            draw_as(self._loader)
-        yield from batches
-        self._is_unfinished = False
-        if rounds.supply and rounds.is_training:
-            session.draws.leave(f"pass {self._loops}")
-        if rounds.now.is_over and not script.is_behind:
-            self.close()
+        yield from self._passes.batches(self._of_pass, self._spare, self.close)
 
-    def _batches(self) -> Iterator[Any]:
-        rounds, accelerator = self.rounds, self._accelerator
-        while not rounds.now.is_over and (self._steps or self._epoch < self._loops):
-            for batch in self._fed() if rounds.supply else self._loader:
-                if not rounds.supply:
-                    rounds.before_step()
-                yield send_to_device(batch, accelerator.device)
-                if rounds.now.is_over:
-                    break
-            self._own_passes, self._is_unfinished = self._own_passes + 1, False
-            if rounds.supply and rounds.is_training and self._steps:
-                draw_as(self._loader)
-            elif rounds.supply and rounds.is_training:
-                rounds.commit()  # An outage could otherwise undo the code after the epoch.
+    def _of_pass(self) -> Iterator[Any]:
+        for batch in self._fed() if self.rounds.supply else self._loader:
+            yield send_to_device(batch, self._accelerator.device)
 
     def _fed(self) -> Iterator[Any]:
-        accelerator, epoch = self._accelerator, self._epoch
-        for record in self.rounds.records(epoch):
+        accelerator = self._accelerator
+        for record in self.rounds.records(self._passes.epoch):
             if isinstance(record, Batch):
                 self._batch = record
                 if (batches := record.step.batches) and not record.index:
@@ -224,12 +171,8 @@ class IslandLoader:
             elif isinstance(record, Passed):
                 self.rounds.pass_step()
 
-    @property
-    def _epoch(self) -> int:
-        return self.rounds.now.epoch if self.rounds.supply else self._own_passes
-
-    def _spare(self) -> Iterator[Any]:
-        for batch in spare_batches(self._data.dataset, self._data.arguments, self._loops - 1):
+    def _spare(self, epoch: int) -> Iterator[Any]:
+        for batch in spare_batches(self._data.dataset, self._data.arguments, epoch):
             yield send_to_device(batch, self._accelerator.device)
 
     def close(self) -> None:
@@ -237,19 +180,8 @@ class IslandLoader:
 
         Raises MisuseError if the script has only seen epochs that the job had completed before.
         """
-        rounds = self.rounds
         self._overrides.close()
-        script = rounds.session.script if rounds.is_training and not rounds.now.is_over else None
-        if script is not None and (script.is_behind or (not self._loops and self._epoch)):
-            error = script.why_unfinished() if script.has_epochs else None
-            error = error or MisuseError(
-                f"the script stops in epoch {self._loops}, and the job is in epoch "
-                f"{self._epoch + 1}. Completed epochs give no batch, so they look like no "
-                f"progress in {script.line}; {script.use_epochs}"
-            )
-            rounds.end(error)
-            raise error
-        rounds.end()
+        self._passes.end()
 
     @property
     def _schedules(self) -> list[Any]:
@@ -312,25 +244,7 @@ class IslandLoader:
             keep=self._registered(),
         )
         rounds.begin(training)
-        script = rounds.session.script
-        held = (
-            frames.parts_of(scope) for scope in frames.scopes_of(frames.script_frames()).values()
-        )
-        name = next(
-            (key for scope in held for key, value in scope.items() if value is self), "loader"
-        )
-        script.words = {key: text.format(name) for key, text in _WORDS.items()}
-        if variables := self._variables:
-            self._variables = []
-            script.keep(variables)
-            due = script.due
-            if self._resumed and rounds.round.has_share and not (due and due.number):
-                logger.warning(
-                    "the job goes on from load_state, which does not have %s; put them into an "
-                    "object for accelerator.register_for_checkpointing, or leave load_state out",
-                    ", ".join(variable.name for variable in variables),
-                )
-        script.data += self, self._loader, accelerator
+        self._passes.begin(self, accelerator, is_resumed=bool(self._resumed))
         if not rounds.supply:
             rounds.reseed(self._loader, self._seed)
         rounds.enter(0)
@@ -366,17 +280,8 @@ class IslandLoader:
             batches = self.rounds.last_step.batches or self._accumulate
             self._accelerator.gradient_accumulation_steps = self._accumulate
             self._accelerator.step = 0
-            is_repeated, epoch = self.rounds.session.script.is_repeating, self._epoch
-            now = self.rounds.step(None if loss is None else loss / batches)
-            self._is_unfinished = not is_repeated and now.epoch == epoch
-            if now.is_over and not (is_repeated or self._is_stored_after_body):
+            if self._passes.step(None if loss is None else loss / batches):
                 self.close()  # Many scripts leave their loop after the last step.
-
-    @property
-    def _is_stored_after_body(self) -> bool:
-        """Whether the island must leave, and a restart needs the rest of this step."""
-        session = self.rounds.session if self.rounds.is_training else None
-        return bool(session and session.wind_down.is_agreed and session.script.is_before_tail)
 
     def _end_training(self, end: Callable[[], None]) -> None:
         self.close()

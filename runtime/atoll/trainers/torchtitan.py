@@ -306,7 +306,7 @@ class _Run:
             while len(found := {*gathered(self._loader.mark(at))}) > 1:
                 at = min(found)
             state |= {"batch": found.pop(), "content": self._content}
-        if (path := self._position_file(step)) and not rounds.session.shard:
+        if (path := self._position_file(step)) and rounds.island.is_first_process:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(json.dumps(state))
         with rounds.paused("saving"):

@@ -26,7 +26,6 @@ from atoll.errors import MisuseError
 from atoll.restoring import frames
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.accelerate import check_accelerator, data_rank_in
-from atoll.trainers.callback_work import count_as_work
 from atoll.trainers.huggingface.batch import may_train
 from atoll.trainers.huggingface.checkpoints import complete_checkpoint, read_state
 from atoll.trainers.huggingface.epochs import Epochs, calling_frame, schedules_of
@@ -122,11 +121,11 @@ class AtollCallback(TrainerCallback):
             place=epochs.place,
             may_train=may_train(model, optimizer, self._trainable),
             counted=epochs.counts.report,
+            callbacks=trainer.callback_handler.callbacks,
             follow=epochs.trl.follow_job if epochs.trl.has_reference else None,
         )
         loop.begin(training)
         handler = trainer.callback_handler
-        count_as_work(loop.session, handler.callbacks)
         # The other callbacks must see the job's step.
         handler.callbacks = sorted(handler.callbacks, key=lambda callback: callback is not self)
         divide_evaluations(trainer, loop, self._overrides)
@@ -150,15 +149,14 @@ class AtollCallback(TrainerCallback):
     def on_evaluate(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        loss = kwargs["metrics"].get("eval_loss")
-        if loss is not None and self.rounds.is_training:
+        if (loss := kwargs["metrics"].get("eval_loss")) is not None:
             self.rounds.report_validation(loss)
 
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         if self.rounds.is_training:
-            self.rounds.session.report()  # A sign of life for the watchdog.
+            self.rounds.report()  # A sign of life for the watchdog.
         elif args.world_size > 1 and not _caller()["self"].is_fsdp_enabled:
             # Otherwise accelerate takes an evaluated model as prepared, and trains it without DDP.
             vars(kwargs["model"]).pop("_is_accelerate_prepared", None)
@@ -174,13 +172,13 @@ class AtollCallback(TrainerCallback):
                     "adding it later"
                 )
         self._overrides.close()
-        self.rounds.evaluations.channel.end()
+        self.rounds.end_evaluations()
         self._epochs.end(kwargs["model"])
 
     # --- around the trainer's methods -------------------------------------------------------------
 
     def _prepare(self, trainer: Any) -> None:
-        self.rounds.schedules.note([trainer.lr_scheduler])
+        self.rounds.note_schedules([trainer.lr_scheduler])
         if hasattr(trainer, "_init_training_state"):
             Overrides().wrap(trainer, "_init_training_state", self._init_state)
         Overrides().wrap(trainer, "train", functools.partial(self._train, trainer))

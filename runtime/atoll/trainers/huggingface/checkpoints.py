@@ -30,10 +30,9 @@ def write(trainer: Any, loop: JobLoop, folder: Path, save: Callable[[], None]) -
         (folder / POSITION_FILE).write_text(json.dumps(loop.state(tensors=False)))
     if not trainer.args.save_only_model:
         folder.mkdir(parents=True, exist_ok=True)
-        own = {"trainer": loop.kept.for_checkpoint()}
-        torch.save(loop.state(tensors=True) | own, _state_file(trainer, folder))
+        torch.save(loop.checkpoint(tensors=True), _state_file(trainer, folder))
         trainer.accelerator.wait_for_everyone()
-    with loop.session.draws.own():
+    with loop.drawing_own():
         save()
 
 

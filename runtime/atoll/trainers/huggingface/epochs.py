@@ -51,7 +51,7 @@ class Epochs:
         self, trainer: Any, loop: JobLoop, overrides: Overrides, kept: KeptState, own: object
     ) -> None:
         """Adds the Trainer's parts to `kept`. `own` is atoll's callback."""
-        self.trainer, self._loop, self._overrides = trainer, loop, overrides
+        self.trainer, self._loop, self._overrides, self._kept = trainer, loop, overrides, kept
         self._is_inline = has_inline_loop(frame := calling_frame())
         if self._is_inline:
             trainer._tr_loss = frames.parts_of(frame)["tr_loss"]
@@ -109,7 +109,7 @@ class Epochs:
 
     def before_step(self) -> None:
         loop = self._loop
-        if not loop.supply and loop.place.restore():
+        if not loop.supply and loop.restore():
             self._show(loop.now)
         if not loop.now.is_over:
             loop.before_step()
@@ -125,7 +125,7 @@ class Epochs:
         call = functools.partial(step, **kwargs)
         loss = self._steps.training_step(call, unwrapped_if_alone(model), *args)
         for reward in self.trl.rewards()[known:]:
-            self._loop.session.report(reward=reward)
+            self._loop.report(reward=reward)
         self._loss = loss if self._loss is None else self._loss + loss
         return loss
 
@@ -158,7 +158,7 @@ class Epochs:
         self._call("on_step_begin")
         last_step = self._last_step()[0], trainer._get_learning_rate()
         self._frame, self._place = None, {**self._place, "last_step": last_step}
-        self._loop.schedules.step()
+        self._loop.step_schedules()
         trainer.state.global_step += 1
         self._call("on_step_end")
         if self.counts.guess is None:  # No loss is known that it could log.
@@ -258,7 +258,7 @@ class Epochs:
 
     def _log_save_evaluate(self, act: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         loop, control = self._loop, self.trainer.control
-        loop.place.phase = "acts"
+        loop.reach("acts")
         if loop.last_step.is_passed and "learning_rate" in kwargs:
             kwargs["learning_rate"] = self._last_step()[1]
         for name in _ACTS if self._is_held else ():  # The acts of this step are done.
@@ -270,7 +270,8 @@ class Epochs:
                 setattr(self.trainer.control, f"should_{name}", False)
         elif self._is_inline and loop.now.is_over:
             self.trainer.control.should_training_stop = True
-        loop.place.phase, self._is_held = "between", False
+        loop.reach("between")
+        self._is_held = False
 
     def _act_for_job(self, act: Callable[[], None]) -> None:
         trainer, loop, control = self.trainer, self._loop, self.trainer.control
@@ -302,7 +303,7 @@ class Epochs:
             self.counts.after_log()
         if trainer.control.should_training_stop:
             if has_logged and is_estimate and not loop.now.is_over:
-                loop.kept.warn(
+                self._kept.warn(
                     "a callback has stopped the training after a logged loss that was this "
                     "island's estimate of the job's; decide by an evaluation instead"
                 )
@@ -313,7 +314,7 @@ class Epochs:
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{trainer.state.global_step}")
         is_resumed = resumed is not None and folder.resolve() == Path(resumed).resolve()
         with self._parts.saving(folder):
-            if not (self._loop.kept.is_stored and is_resumed):
+            if not (self._kept.is_stored and is_resumed):
                 checkpoints.write(
                     trainer, self._loop, folder, functools.partial(save, model, trial)
                 )
@@ -389,7 +390,7 @@ class Epochs:
                 trainer.lr_scheduler = None
                 trainer.create_scheduler(num_training_steps=steps)
                 trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
-                self._loop.schedules.begin(functools.partial(schedules_of, trainer), 0, 0, steps)
+                self._loop.replace_schedules(functools.partial(schedules_of, trainer), steps)
 
     def _show(self, now: Position, *, has_stepped: bool = False) -> None:
         trainer, state = self.trainer, self.trainer.state

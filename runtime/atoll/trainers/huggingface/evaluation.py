@@ -19,11 +19,11 @@ from transformers.trainer_utils import has_length
 
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.huggingface.known import why_evaluated_whole
-from atoll.trainers.loop.evaluation import Evaluation
 
 if TYPE_CHECKING:
     from transformers import Trainer
 
+    from atoll.trainers.loop.evaluation import Evaluation
     from atoll.trainers.loop.job_loop import JobLoop
 
 Result = tuple[list[float], dict[str, list[float]]]
@@ -54,9 +54,8 @@ def _evaluate(
         why = "it reads a stream"
     else:
         why = why_evaluated_whole(trainer, dataloader, getattr(dataloader, "dataset", None))
-    if not loop.evaluations.may_divide(name, why):
+    if (evaluation := loop.divide_evaluation(name, dataloader, why)) is None:
         return run()
-    evaluation = Evaluation[Result](loop.evaluations, name, len(dataloader))
     steps = _Steps(trainer, evaluation)
     with Overrides() as meanwhile:
         meanwhile.wrap(trainer, "prediction_step", steps.own)

@@ -16,9 +16,8 @@ from transformers.trainer_callback import ExportableState
 
 from atoll.trainers.huggingface.checkpoints import POSITION_FILE, mark_incomplete, state_in
 from atoll.trainers.loaders import gathered
-from atoll.trainers.state import attributes, final_model
+from atoll.trainers.state import attributes
 from atoll.trainers.state.attributes import NAME_IT, is_of_script
-from atoll.trainers.state.former_bests import FormerBests
 from atoll.trainers.state.kept_state import KeptState, Part, Values, bytes_of
 
 if TYPE_CHECKING:
@@ -38,7 +37,7 @@ _EXPORT = "derive it from transformers.trainer_callback.ExportableState, and ret
 
 
 class TrainerParts:
-    """Adds a Trainer's parts to `loop.kept`, and looks after its best checkpoint."""
+    """Adds a Trainer's parts to `kept`, and looks after its best checkpoint."""
 
     def __init__(self, trainer: Trainer, loop: JobLoop, kept: KeptState, own: object) -> None:
         """`own` is atoll's callback."""
@@ -170,7 +169,7 @@ class TrainerParts:
             state.best_model_checkpoint, self._stand_in = str(folder), None
 
     def begin(self) -> None:
-        self._former = FormerBests(self._loop.session)
+        self._former = self._loop.former_bests()
 
     def end(self, model: torch.nn.Module) -> None:
         """Leaves the job. An island that was away when the best checkpoint was saved gets its
@@ -178,22 +177,16 @@ class TrainerParts:
         trainer, loop, state = self._trainer, self._loop, self._trainer.state
         args, has_best = trainer.args, state.best_model_checkpoint is not None
         metric = self._stand_in[1] if self._stand_in else state.best_metric
-        sign, is_leaving = -1 if args.greater_is_better else 1, loop.session.leaving
+        sign, is_leaving = -1 if args.greater_is_better else 1, loop.island.is_leaving
         loss = sign * metric if has_best and metric is not None else math.inf
         if args.load_best_model_at_end:  # The trainer has loaded it before it calls this.
             self._take_best(sign * loop.end(keeps_model=has_best, loss=loss))
         else:
             loop.stop()
-            chooses = args.metric_for_best_model and loop.last_model.can_compare
-            if chooses and final_model.on_any(loop.session, bool(self._stand_in)):
-                last = loop.last_model.copy()
-                if has_best:
-                    trainer._load_best_model()
-                best, loss = final_model.best_of_islands(loop.session, loop.last_model.copy(), loss)
-                final_model.write(best)
-                with loop.session.working("saving"):
-                    self._take_best(sign * loss)
-                final_model.write(last)
+            if args.metric_for_best_model and loop.on_any_island(bool(self._stand_in)):
+                load = trainer._load_best_model if has_best else lambda: None
+                with loop.saving_best(load, loss) as lowest:
+                    self._take_best(sign * lowest)
             loop.end()
         if self._stand_in and not is_leaving:
             self._kept.warn(

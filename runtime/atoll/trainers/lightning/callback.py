@@ -23,7 +23,6 @@ from atoll.errors import MisuseError
 from atoll.model.optimizers import stepped_by
 from atoll.restoring.schedules import counts_steps
 from atoll.system.libraries.overrides import Overrides
-from atoll.trainers.callback_work import count_as_work
 from atoll.trainers.lightning.classes import Callback, classes
 from atoll.trainers.lightning.epochs import Epochs, set_step
 from atoll.trainers.lightning.logged import Logged
@@ -32,7 +31,6 @@ from atoll.trainers.loaders import TrainerData, data_of, gathered, note_tokenize
 from atoll.trainers.loop.job_loop import JobLoop
 from atoll.trainers.loop.joining import Choice, Divide, Start, Training
 from atoll.trainers.loop.schedules import ForeignSchedule, Schedule
-from atoll.trainers.state import final_model
 from atoll.trainers.state.attributes import is_of_script
 from atoll.trainers.state.kept_state import KeptState, Part, Values
 
@@ -114,8 +112,7 @@ class AtollCallback(Callback):
             self._fit.after_batch(outputs)
 
     def on_validation_batch_end(self, *args: Any, **kwargs: Any) -> None:
-        if self.rounds.is_training:
-            self.rounds.session.report()  # A sign of life for the watchdog.
+        self.rounds.report()  # A sign of life for the watchdog.
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         loss = trainer.callback_metrics.get(self._validation) if self.rounds.is_training else None
@@ -140,9 +137,7 @@ class AtollCallback(Callback):
         loop, trainer = self.rounds, self._fit.trainer
         if not loop.is_training and trainer.global_step > loop.now.steps:
             return {}  # Lightning has gone on by itself, as for SWA's statistics.
-        own = loop.kept.for_checkpoint() if loop.is_training else {}
-        is_whole = trainer.world_size == 1 and not loop.last_model.is_edited
-        return loop.state(tensors=is_whole) | {"trainer": own}
+        return loop.checkpoint(tensors=trainer.world_size == 1 and not loop.is_edited)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -165,7 +160,7 @@ class _Fit:
         self._is_between_steps, self._stepped_at = True, 0
         is_thawed = self._has("BaseFinetuning")  # That callback freezes before this hook.
         self._may_train = [p for p in self._module.parameters() if p.requires_grad or is_thawed]
-        self._loop.schedules.note(own.schedule for own in self._schedules())
+        self._loop.note_schedules(own.schedule for own in self._schedules())
         if is_resumed:
             self.overrides.wrap(trainer.fit_loop, "run", partial(_run_resumed, trainer.fit_loop))
 
@@ -176,9 +171,10 @@ class _Fit:
         if trainer._signal_connector._original_handlers.get(signal.SIGTERM) is signal.SIG_DFL:
             trainer._signal_connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
         note_tokenizer(module, module, trainer.datamodule, trainer.train_dataloader)
-        kept = KeptState(stored and stored.get("trainer"))
+        self._kept = kept = KeptState(stored and stored.get("trainer"))
         self._parts = TrainerParts(trainer, loop, kept, self._callback)
-        self._epochs, self._logged = Epochs(trainer, loop, self.overrides), Logged(trainer, loop)
+        self._epochs = Epochs(trainer, loop, self.overrides, kept)
+        self._logged = Logged(trainer, loop)
         kept.parts["logged"] = self._logged.part
         optimizer = getattr(trainer.optimizers[0], "optimizer", trainer.optimizers[0])
         training = Training(
@@ -196,10 +192,10 @@ class _Fit:
             place=Part(self._read_place, self._load_place),
             may_train=[*self._may_train, *self._optimized(optimizer)],
             counted=self._logged.counted,
+            callbacks=[*trainer.callbacks, module],
         )
         loop.begin(training)
         self.has_begun, self._limits = True, (trainer.max_epochs or 0, trainer.max_steps)
-        count_as_work(loop.session, [*trainer.callbacks, module])
         for saver in self._parts.savers:
             saver.begin(self.overrides)
         kept.restore(only=self._parts.declared.__contains__)
@@ -220,7 +216,7 @@ class _Fit:
         """Lightning resumes by itself, unless the job is somewhere else."""
         trainer, loop, epochs, now = self.trainer, self._loop, self._epochs, self._loop.now
         epoch, is_moved = trainer.current_epoch, loop.is_behind or now.steps != trainer.global_step
-        is_own = loop.kept.is_own and place and place[2] == now.steps
+        is_own = self._kept.is_own and place and place[2] == now.steps
         if is_moved and (loop.supply or is_own):
             epochs.put_at(epoch := place[1] if place else now.epoch, now)
         elif is_moved:
@@ -245,7 +241,7 @@ class _Fit:
 
     def before_batch(self) -> None:
         if self._is_between_steps and not self._loop.supply:
-            self._loop.place.restore()
+            self._loop.restore()
             self._loop.before_step()
         self._is_between_steps, self._stepped_at = False, self.trainer.global_step
         self._logged.before_batch()
@@ -289,7 +285,8 @@ class _Fit:
         self._epochs.after_step(loop.now)
         if any(saver.is_due(self.trainer.global_step) for saver in self._parts.savers):
             self._commit()
-        loop.place.phase, self._outputs = "validation", {}
+        loop.reach("validation")
+        self._outputs = {}
         if not loop.supply:
             self._epochs.stop_if_over(loop.now, is_in_epoch=True)
 
@@ -336,16 +333,13 @@ class _Fit:
         return read(name)
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
-        trainer, loop, epochs, epoch = (
-            self.trainer,
-            self._loop,
-            self._epochs,
-            self.trainer.current_epoch,
-        )
+        trainer, loop, epochs = self.trainer, self._loop, self._epochs
+        epoch = trainer.current_epoch
         if not loop.is_training:
             return end()
         epochs.before_end()
-        loop.place.phase, self._is_between_steps = "between", True
+        loop.reach("between")
+        self._is_between_steps = True
         self._logged.report()
         stops = trainer.should_stop and trainer.fit_loop._can_stop_early
         if stops or 0 <= trainer.max_steps <= trainer.global_step:
@@ -369,10 +363,8 @@ class _Fit:
         """An epoch without gradients, as that of SWA's statistics, is Lightning's own."""
         if not self._loop.round.is_alone:  # The epoch's step would use a stale gradient.
             self._module.zero_grad()
-        edited = self._loop.last_model.copy()
-        with self._loop.session.draws.unless_switched():
+        with self._loop.handing_over():
             self.end()
-        final_model.write(edited)
 
     def end(self) -> None:
         loop = self._loop
@@ -385,7 +377,7 @@ class _Fit:
                     "it began with; call fit() again for the rest"
                 )
             loop.stop()
-            loop.place.restore()
+            loop.restore()
             self._epochs.show(loop.now)
             for saver in self._parts.savers:
                 saver.fetch_best()
@@ -435,7 +427,7 @@ class _Fit:
             try:
                 owner.on_train_batch_end(*arguments, outputs, None, index)
             except (TypeError, KeyError, AttributeError, ValueError) as error:
-                self._loop.kept.warn(
+                self._kept.warn(
                     f"{type(owner).__name__}.on_train_batch_end has missed step "
                     f"{trainer.global_step}, whose batch is gone after the restart ({error!r}); "
                     "put it into a callback that comes before AtollCallback in callbacks="
@@ -462,7 +454,7 @@ class _Fit:
 
     @property
     def _decides(self) -> bool:
-        return bool(self._deciders() or self._loop.schedules.plateaus)
+        return bool(self._deciders()) or self._loop.has_plateaus
 
     def _optimized(self, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
         """Returns the parameters that a hook may unfreeze. An adapter's base model stays frozen."""

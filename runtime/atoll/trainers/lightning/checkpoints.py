@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from atoll.trainers.loaders import gathered
-from atoll.trainers.state import final_model
-from atoll.trainers.state.former_bests import FormerBests, own_folder
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
     from atoll.system.libraries.overrides import Overrides
     from atoll.trainers.loop.job_loop import JobLoop
-    from atoll.trainers.state.kept_state import Values
+    from atoll.trainers.state.kept_state import KeptState, Values
 
 _PATHS = ("best_model_path", "kth_best_model_path", "last_model_path", "_last_checkpoint_saved")
 _PROGRESS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
@@ -31,8 +29,10 @@ _PROGRESS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_u
 class Saver:
     """Keeps a ModelCheckpoint's state, with paths that hold on this island."""
 
-    def __init__(self, callback: Any, trainer: Trainer, loop: JobLoop, number: int) -> None:
-        self.callback, self._trainer, self._loop = callback, trainer, loop
+    def __init__(
+        self, callback: Any, trainer: Trainer, loop: JobLoop, kept: KeptState, number: int
+    ) -> None:
+        self.callback, self._trainer, self._loop, self._kept = callback, trainer, loop, kept
         self._name = f"-{number}" * bool(number)
         self._island, self._files = "", self._listed()
         """The files of earlier runs and of the job's steps. Others are of undone steps."""
@@ -43,9 +43,8 @@ class Saver:
         """The island that has saved each of those, and its path there."""
 
     def begin(self, overrides: Overrides) -> None:
-        session = self._loop.session
-        self._former, self._island = FormerBests(session, self._name), session.island
-        self._listing = own_folder(session, f"-earlier{self._name}")
+        self._former, self._island = self._loop.former_bests(self._name), self._loop.island.name
+        self._listing = self._former.listing
         if self._trainer.is_global_zero and "://" not in str(self.callback.dirpath):
             with contextlib.suppress(OSError):
                 self._list_earlier_files()
@@ -58,7 +57,7 @@ class Saver:
         Lightning would keep that start's `last.ckpt`, and write `last-v1.ckpt`."""
         if self._listing is None:
             return
-        if self._loop.session.settings.restart and self._listing.exists():
+        if self._loop.island.is_restarted and self._listing.exists():
             self._undone = self._files - {*self._listing.read_text().splitlines()}
             self._files -= self._undone
         elif self.callback.save_last or self.callback.save_top_k:
@@ -84,7 +83,7 @@ class Saver:
         return {**self.callback.state_dict(), **progress, **own, "homes": homes}
 
     def load(self, values: Values) -> None:
-        callback, is_own = self.callback, self._loop.kept.is_own
+        callback, is_own = self.callback, self._kept.is_own
         state = {**self.read(), **values}
         files, unsure, folder = state.pop("files"), state.pop("unsure"), state["dirpath"]
         island, homes = self._island, state.pop("homes")
@@ -140,11 +139,7 @@ class Saver:
         sharding = ("ModelParallelStrategy", "FSDPStrategy", "DeepSpeedStrategy")
         is_sharded = any(kind.__name__ in sharding for kind in type(trainer.strategy).__mro__)
         loss = math.inf
-        if (
-            loop.last_model.can_compare
-            and not is_sharded
-            and final_model.on_any(loop.session, lacks)
-        ):
+        if not is_sharded and loop.on_any_island(lacks):
             checkpoint = {"state_dict": {"none": torch.zeros(1)}}
             if trainer.is_global_zero and has_file:
                 checkpoint = torch.load(path, "cpu", mmap=True, weights_only=False)
@@ -154,15 +149,15 @@ class Saver:
             own = {name: value.cpu() for name, value in weights if torch.is_tensor(value)}
             if path and not lacks:
                 loss = float(callback.best_model_score) * (1 if callback.mode == "min" else -1)
-            best, loss = final_model.best_of_islands(loop.session, own, loss)
+            best, loss = loop.best_of_islands(own, loss)
             if lacks and loss < math.inf and not (has_file and best is own):
                 if trainer.is_global_zero:
                     checkpoint = trainer._checkpoint_connector.dump_checkpoint(True)
                     checkpoint["state_dict"].update(best)
                     trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, path)
                 trainer.strategy.barrier()
-        if lacks and loss == math.inf and not loop.session.leaving:
-            loop.kept.warn(
+        if lacks and loss == math.inf and not loop.island.is_leaving:
+            self._kept.warn(
                 f"the job's best checkpoint was saved by an island that could not send it, so "
                 f"{path} {'may be an older one' if has_file else 'is missing'}; copy it from there"
             )

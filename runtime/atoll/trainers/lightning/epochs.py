@@ -35,14 +35,16 @@ if TYPE_CHECKING:
 
     from atoll.system.libraries.overrides import Overrides
     from atoll.trainers.loop.job_loop import JobLoop
-    from atoll.trainers.state.kept_state import Values
+    from atoll.trainers.state.kept_state import KeptState, Values
 
 
 class Epochs:
     """The epochs of one `fit`. A trainer that keeps its loader is only shown the job's count."""
 
-    def __init__(self, trainer: Trainer, loop: JobLoop, overrides: Overrides) -> None:
-        self._trainer, self._job, self._overrides = trainer, loop, overrides
+    def __init__(
+        self, trainer: Trainer, loop: JobLoop, overrides: Overrides, kept: KeptState
+    ) -> None:
+        self._trainer, self._job, self._overrides, self._kept = trainer, loop, overrides, kept
         self._fit, self._loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._batches = self._loop.batch_progress
         self._alone = self._accumulate = trainer.accumulate_grad_batches
@@ -268,7 +270,7 @@ class Epochs:
         step, ready = self._trainer.global_step, self._batches.current.ready
         if self._job.round.is_alone or not self._divides or self._ahead_at == step:
             return False
-        self._job.place.phase = "between"
+        self._job.reach("between")
         for _ in range(self._due_between(0, min(self._alone, self._fit.max_batches - ready))):
             if not (self._loop.done or self._job.now.is_over):
                 self._validate()
@@ -374,8 +376,8 @@ class Epochs:
         self, resume: Callable[[Restored], None], begin: Callable[..., None], *args: Any
     ) -> None:
         """Begins an epoch of a trainer's own loader at the place where this island was stopped."""
-        self._is_opening = self._job.kept.is_pending and not self._has_stepped
-        if self._is_opening and (restored := self._job.place.restore()):
+        self._is_opening = self._kept.is_pending and not self._has_stepped
+        if self._is_opening and (restored := self._job.restore()):
             resume(restored)
         self._is_opening = False
         begin(*args)

@@ -56,7 +56,7 @@ class TrainerParts:
             kind, name = type(callback), kept.name_for(callback)
             saves = getattr(kind, "state_dict", None)
             if isinstance(callback, classes("callbacks:ModelCheckpoint")):
-                self.savers.append(saver := Saver(callback, trainer, loop, len(self.savers)))
+                self.savers.append(saver := Saver(callback, trainer, loop, kept, len(self.savers)))
                 kept.parts[name] = Part(saver.read, saver.load, _DECLARE, True, True)
             elif saves not in (None, *(base.state_dict for base in classes("callbacks:Callback"))):
                 load = partial(_load_running, trainer, callback)

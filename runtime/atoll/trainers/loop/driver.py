@@ -200,7 +200,7 @@ class Driver:
     def _follow_results(self) -> None:
         """Precedes the end of a round, whose result may arrive together with the one before."""
         if self._follow_job is not None:
-            self.engine.method.wait_for_ops()
+            self.engine.calls.wait_for_ops()
             self._follow_job()
 
     def _round_ended(self) -> None:
@@ -217,11 +217,11 @@ class Driver:
             return
         method, rounds = engine.method, self.count.rounds
         with self._unless_halted():
-            if method.running >= (rounds or math.inf) or method.has_reached_limit():
+            if method.running >= (rounds or math.inf) or engine.calls.has_reached_limit():
                 engine.finish_with_others(rounds)
                 self._finish()
             else:
-                method.begin_share(method.sync_every)
+                engine.calls.begin_share(method.sync_every)
 
     # --- ending rounds early ----------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class Driver:
                 self._end_round(even_if_idle=even_if_idle)
                 if not self.count.is_over:
                     with self._session.draws.own():  # A checkpoint may take the generators.
-                        self.engine.method.wait_for_ops()
+                        self.engine.calls.wait_for_ops()
             self.committed_at = steps
 
     def skip_to(self, epoch: int) -> None:
@@ -279,7 +279,7 @@ class Driver:
         is_open = self.feeding.is_in_round if self.feeding else self.engine.steps_in_round
         if is_open or even_if_idle:
             self._follow_results()
-            self.engine.method.end_round()
+            self.engine.calls.end_round()
             self._round_ended()
 
     @contextlib.contextmanager

@@ -9,7 +9,7 @@ import contextlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from atoll.control.membership.peer_ids import relative_size
 from atoll.control.progress.settings import SPEEDS
@@ -30,6 +30,15 @@ if TYPE_CHECKING:
     from atoll.session import Session
 
 
+class RoundCalls(Protocol):
+    """A method passes these calls on to its `Feed`, and a small island's to all its peers'."""
+
+    def begin_share(self, steps: int, /) -> object: ...
+    def end_round(self) -> None: ...
+    def has_reached_limit(self) -> bool: ...
+    def wait_for_ops(self) -> None: ...
+
+
 class Engine:
     """Wraps a method that has joined. A small island's passes each call on to all its peers."""
 
@@ -37,7 +46,7 @@ class Engine:
         self, session: Session, method: Method, counted: Callable[[], Counted | None], stride: int
     ) -> None:
         """`session` is the process's. On a small island, the rounds have only one peer's."""
-        self.method: Any = method
+        self.method, self.calls = method, cast("RoundCalls", method)
         self.session, self._rounds, self._stride = session, method.rounds, stride
         method._counted = lambda: (
             own if (own := counted()) and (own.is_idle or self.steps_in_round) else None
@@ -144,13 +153,13 @@ class Engine:
         """Sits out rounds until the longest loader has ended, or no island has trained in one."""
         method, before = self.method, -1
         while self.has_one_model and method.running < (rounds or math.inf):
-            method.wait_for_ops()
+            self.calls.wait_for_ops()
             steps = method.progress.steps
             is_last = self.islands == 1 or 0 < self._rounds.controller.longest_run <= steps
             if is_last or before == steps or any(gathered(self.session.leaving)):
                 break
             before = steps
-            method.end_round()
+            self.calls.end_round()
 
     # --- evaluations ------------------------------------------------------------------------------
 

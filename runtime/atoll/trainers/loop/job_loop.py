@@ -9,6 +9,8 @@
 `now` is the only clock. A trainer that must keep its own loader only calls `step`. Its samples are
 then not counted, and the job ends once every trainer has taken the steps that it has planned.
 
+An adapter uses only the calls below the line "what adapters read". They return values and records.
+
 Thread: the user's. All processes of an island make the same calls.
 """
 
@@ -17,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -31,22 +33,27 @@ from atoll.restoring.kept import LOOP
 from atoll.system.libraries.overrides import Overrides
 from atoll.trainers.loaders import reseed
 from atoll.trainers.loop import joining
+from atoll.trainers.loop.callback_work import count_as_work
 from atoll.trainers.loop.count import Count
 from atoll.trainers.loop.driver import Driver
 from atoll.trainers.loop.engine import Engine
-from atoll.trainers.loop.evaluation import Evaluations
+from atoll.trainers.loop.evaluation import Evaluation, Evaluations
 from atoll.trainers.loop.place import Place
 from atoll.trainers.loop.records import (
     EpochEnded,
+    Island,
+    Phase,
     Position,
     Record,
+    Restored,
     Round,
     Step,
     Stopped,
     Supply,
 )
-from atoll.trainers.loop.schedules import Schedules
+from atoll.trainers.loop.schedules import Schedule, Schedules
 from atoll.trainers.state import final_model
+from atoll.trainers.state.former_bests import FormerBests
 from atoll.trainers.state.kept_state import KeptState
 
 if TYPE_CHECKING:
@@ -55,7 +62,7 @@ if TYPE_CHECKING:
     from atoll.methods.method import Method
     from atoll.session import Session
     from atoll.trainers.loop.joining import Choice, Training
-    from atoll.trainers.loop.last_model import LastModel
+    from atoll.trainers.state.final_model import Key
 
 _SHUFFLE = f"the shuffle of {LOOP}"
 """Messages leave out a kept object with such a name."""
@@ -68,7 +75,7 @@ class JobLoop:
         self.choice = choice
         self.chooses = choice.kind in (None, atoll.Auto)
         """Whether the script leaves it to atoll when to exchange."""
-        self.kept, self.schedules = KeptState(), Schedules()
+        self._kept, self._schedules = KeptState(), Schedules()
         self._session: Session | None = None
         self._begun: Driver | None = None
         self._closing = Overrides()
@@ -85,8 +92,7 @@ class JobLoop:
     @property
     def method(self) -> Method:
         """The running method. Raises MisuseError before training has begun."""
-        method: Method = self._driver.engine.method
-        return method
+        return self._driver.engine.method
 
     @property
     def session(self) -> Session:
@@ -142,13 +148,25 @@ class JobLoop:
         return self._begun.feeding.supply if self._begun and self._begun.feeding else None
 
     @property
-    def last_model(self) -> LastModel:
-        return self._driver.last_model
+    def island(self) -> Island:
+        """Raises MisuseError outside of training."""
+        session = self.session
+        return Island(
+            name=session.island,
+            is_first_process=not session.shard,
+            is_restarted=bool(session.settings.restart),
+            is_leaving=session.leaving,
+        )
+
+    @property
+    def has_plateaus(self) -> bool:
+        """Whether a schedule follows a metric."""
+        return bool(self._schedules.plateaus)
 
     @property
     def is_behind(self) -> bool:
         """Whether the trainer has yet to get the job's state, and so must decide nothing."""
-        return self.kept.is_pending or self._driver.awaits_state
+        return self._kept.is_pending or self._driver.awaits_state
 
     def stream_mark(self) -> int | None:
         """Returns the batch of the island's stream, of one shard, before which all are used."""
@@ -163,7 +181,16 @@ class JobLoop:
         state = engine.method.state_dict() if tensors else {"position": engine.position()}
         return {**state, "shuffle": [self._drawn.epoch, self._drawn.seed]}
 
+    def checkpoint(self, *, tensors: bool) -> dict[str, Any]:
+        """Returns `state`, and under "trainer" what `KeptState` takes as `stored`."""
+        own = self._kept.for_checkpoint() if self.is_training else {}
+        return self.state(tensors=tensors) | {"trainer": own}
+
     # --- the start --------------------------------------------------------------------------------
+
+    def note_schedules(self, schedules: Iterable[object]) -> None:
+        """Marks schedules as they are, before the trainer loads a checkpoint into them."""
+        self._schedules.note(schedules)
 
     def begin(self, training: Training) -> None:
         """Joins the job and loads its parameters into the model.
@@ -173,16 +200,16 @@ class JobLoop:
         """
         choice, start, data = self.choice, training.start, training.data
         planned = int(training.steps) if 1 <= training.steps < math.inf else 0
-        self.schedules.begin(training.schedules, start.step, start.epoch, planned)
+        self._schedules.begin(training.schedules, start.step, start.epoch, planned)
         self._drawn = DrawnSeed(*(start.stored or {}).get("shuffle", ()))
         training = replace(training, keep={_SHUFFLE: self._drawn, **training.keep})
-        self.kept, self.place = training.kept, Place(training, self.schedules)
-        self.kept.is_declared_private = options_of(choice.private) is not None
+        self._kept, self._place = training.kept, Place(training, self._schedules)
+        self._kept.is_declared_private = options_of(choice.private) is not None
         self._begun, self._entries = None, -1
         self._session = session = self.join()
         try:
             method, self._deepspeed = joining.make_method(
-                session, choice, training, self.schedules.plateaus, self._closing
+                session, choice, training, self._schedules.plateaus, self._closing
             )
             if self._deepspeed is not None:
                 clips = bool(self._deepspeed.gradient_clipping())
@@ -190,26 +217,36 @@ class JobLoop:
                 training = replace(training, clips=clips, has_own_norm=is_own)
             stride = 1 if isinstance(data, str) else data.stride
             engine = Engine(session, method, training.counted, stride)
-            self.evaluations = Evaluations(engine, self.kept)
-            engine.declare([own.schedule for own in self.schedules.counting], training.wrappers)
+            self._evaluations = Evaluations(engine, self._kept)
+            engine.declare([own.schedule for own in self._schedules.counting], training.wrappers)
             count = Count(planned=planned, job_steps=planned, rounds=choice.rounds)
             self._begun = driver = Driver(engine, count, training, self._drawn)
-            self.place.attach(driver)
+            self._place.attach(driver)
             if isinstance(data := joining.why_not_fed(engine, data, session.shards) or data, str):
                 driver.begin_unfed(choice, data)
             else:
                 driver.begin_fed(choice, training, data)
-            self.place.leave_to_trainer()
+            self._place.leave_to_trainer()
+            if training.callbacks:
+                count_as_work(session, training.callbacks)
         except BaseException as error:
             self.end(error)
             raise
 
     def enter(self, epoch: int) -> None:
         """Puts the schedules at the job's count. Call it once the trainer is in this `epoch`."""
-        self.place.epoch = epoch
-        self.schedules.enter(self.now, epoch)
+        self._place.epoch = epoch
+        self._schedules.enter(self.now, epoch)
 
-    def seed(self, base: int) -> int:
+    def replace_schedules(self, in_use: Callable[[], Sequence[Schedule]], steps: int) -> None:
+        """Takes schedules that the trainer has just made for this many steps. `enter` follows."""
+        self._schedules.begin(in_use, 0, 0, steps)
+
+    def own_seed(self, base: int) -> int | None:
+        """Returns a seed for the island's own generator, or None if it must draw as alone."""
+        return self._seed(base) if self.session.draws.are_apart else None
+
+    def _seed(self, base: int) -> int:
         """Derives a seed that differs by island and by first round."""
         text = f"{base} {self.session.island} {self.method.round}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "little")
@@ -218,7 +255,7 @@ class JobLoop:
         """Has a loader that the trainer keeps shuffle in this island's way, and returns whether.
         The only island of a new job shuffles as it does alone."""
         if is_other := not (self.round.is_alone and self._driver.engine.is_new):
-            reseed(loader, self.seed(base))
+            reseed(loader, self._seed(base))
         return is_other
 
     def restore_model(self) -> None:
@@ -234,7 +271,7 @@ class JobLoop:
         Args:
             tells_data: Whether the trainer calls `set_epoch` of a data set.
         """
-        driver, place, feeding = self._driver, self.place, self._driver.feeding
+        driver, place, feeding = self._driver, self._place, self._driver.feeding
         assert feeding is not None
         feeding.begin_epoch(epoch, tells_data=tells_data)
         while True:
@@ -250,7 +287,7 @@ class JobLoop:
                 if driver.count.is_over or driver.count.epoch > epoch:
                     break
                 driver.seed_pass()
-            with self.kept.safe():
+            with self._kept.safe():
                 drawn = driver.draw()
             if drawn is not None and not drawn.shape.index:
                 driver.last_step = step = driver.step_of(drawn.shape)
@@ -260,6 +297,14 @@ class JobLoop:
             yield from () if drawn is None else driver.batches_of(drawn)
         self._between_epochs()
         yield EpochEnded() if driver.count.epoch > epoch else Stopped()
+
+    def restore(self) -> Restored | None:
+        """Loads the job's state into the trainer, if a new one has come. `records` calls it."""
+        return self._place.restore()
+
+    def reach(self, phase: Phase) -> None:
+        """Notes where in its step the trainer is. A `Restored` gives that back."""
+        self._place.phase = phase
 
     def whole(self, name: str, *own: float, divisor: Callable[..., float] = float) -> float:
         """Estimates the running step's `divisor`, a function of sums over its samples, from the
@@ -299,25 +344,29 @@ class JobLoop:
         if self.supply is None:
             self._driver.last_step = Step(scale=self._driver.engine.islands)
         # A script's state is loaded at any time between an island's entry and its first step.
-        if self._entries != self.session.comeback.count and not self.kept.parts:
-            self.enter(self.place.epoch)
-        self.schedules.follow(self.now)
+        if self._entries != self.session.comeback.count and not self._kept.parts:
+            self.enter(self._place.epoch)
+        self._schedules.follow(self.now)
 
     def step(self, loss: torch.Tensor | None) -> Position:
         """Counts an optimizer step with its scalar loss. Raises the errors of `Method.step`."""
         is_repeated = self.is_training and self.session.script.undo_repeated()
         if self._driver.count.is_over:  # A trainer may ignore the request to stop.
-            self.last_model.ignore_edits()
+            self._driver.last_model.ignore_edits()
         elif not is_repeated:
-            self.place.phase, self._entries = "step", self.session.comeback.count
-            self.schedules.stepped()
+            self._place.phase, self._entries = "step", self.session.comeback.count
+            self._schedules.stepped()
             self._driver.step(loss)
         return self.now
 
     def pass_step(self) -> Position:
         """Counts a `Passed` step for a trainer that has not stepped its schedules."""
-        self.schedules.step()
+        self.step_schedules()
         return self.step(None)
+
+    def step_schedules(self) -> None:
+        """Steps the schedules in a `Passed` step, as the trainer does after its optimizer."""
+        self._schedules.step()
 
     # --- what a trainer does between steps --------------------------------------------------------
 
@@ -349,13 +398,34 @@ class JobLoop:
             if was_inside:
                 draws.enter()
 
+    def drawing_own(self) -> contextlib.AbstractContextManager[None]:
+        """Surrounds a save of the generators, which must hold the island's own numbers."""
+        return self.session.draws.own()
+
     def shared_weights(self) -> contextlib.AbstractContextManager[None]:
         return self.method.shared_weights()
 
+    def report(self, **fields: float) -> None:
+        """Works like `Session.report`, and does nothing outside of training."""
+        if self.is_training:
+            self.session.report(**fields)
+
     def report_validation(self, loss: float) -> None:
         """Reports a validation loss from rank 0 only, since all models are equal after a round."""
-        if self.session.rank == 0:
+        if self.is_training and self.session.rank == 0:
             self.session.report(validation_loss=loss)
+
+    def divide_evaluation(self, name: str, loader: Sized, why_whole: str) -> Evaluation[Any] | None:
+        """Begins an evaluation. Returns None if this island must evaluate all rows."""
+        is_divided = self._evaluations.may_divide(name, why_whole)
+        return Evaluation(self._evaluations, name, len(loader)) if is_divided else None
+
+    def end_evaluations(self) -> None:
+        """Lets the other islands evaluate without this one from now on."""
+        self._evaluations.channel.end()
+
+    def former_bests(self, name: str = "") -> FormerBests:
+        return FormerBests(self.session, name)
 
     def accumulate(self, batches: int) -> None:
         """Has the job's steps take so many of the trainer's batches from now on. Idempotent."""
@@ -371,6 +441,8 @@ class JobLoop:
         self.before_step()
         self.session.draws.leave(f"pass {self.now.epoch}")  # A hook may draw the next data.
 
+    # --- the end ----------------------------------------------------------------------------------
+
     def stop(self) -> Position:
         """Ends the job early on all islands, and waits for their last round. Idempotent.
 
@@ -378,6 +450,40 @@ class JobLoop:
         """
         self._driver.stop()
         return self.now
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether a hook has changed the job's last weights, as pruning does."""
+        return self._driver.last_model.is_edited
+
+    def on_any_island(self, flag: bool) -> bool:
+        """Returns whether any island gives a true flag, if they end together. All call it."""
+        return self._driver.last_model.can_compare and final_model.on_any(self.session, flag)
+
+    def best_of_islands(
+        self, own: dict[Key, torch.Tensor], loss: float
+    ) -> tuple[dict[Key, torch.Tensor], float]:
+        """Returns the tensors of the island with the lowest loss, and that loss. All call it."""
+        return final_model.best_of_islands(self.session, own, loss)
+
+    @contextlib.contextmanager
+    def saving_best(self, load_own: Callable[[], object], loss: float) -> Iterator[float]:
+        """Shows the best of the models that the islands load, and gives its loss. All call it."""
+        last = self._driver.last_model.copy()
+        load_own()
+        best, loss = self.best_of_islands(self._driver.last_model.copy(), loss)
+        final_model.write(best)
+        with self.session.working("saving"):
+            yield loss
+        final_model.write(last)
+
+    @contextlib.contextmanager
+    def handing_over(self) -> Iterator[None]:
+        """Surrounds `end` for a trainer that goes on by itself, with the model that it has now."""
+        edited = self._driver.last_model.copy()
+        with self.session.draws.unless_switched():
+            yield
+        final_model.write(edited)
 
     def end(
         self,
@@ -397,21 +503,21 @@ class JobLoop:
             return math.inf
         final: final_model.Copy = {}
         if self._begun is not None:
-            self.evaluations.channel.end()
+            self.end_evaluations()
         try:
             if error is None:
-                own = self.last_model.copy() if keeps_model else {}
+                own = self._driver.last_model.copy() if keeps_model else {}
                 self.stop()
-                final, loss = self.last_model.agreed(own, loss, self.kept)
+                final, loss = self._driver.last_model.agreed(own, loss, self._kept)
         except BaseException as failure:
             error = failure
             raise
         finally:
             try:
                 if self._begun is not None:
-                    self.last_model.hide()
+                    self._driver.last_model.hide()
             finally:
-                self._session, self.schedules = None, Schedules()
+                self._session, self._schedules = None, Schedules()
                 self._closing.close()
                 session.__exit__(None if error is None else type(error), error, None)
         # Write only now, so that the last checkpoint holds the island's state as it was trained.

@@ -117,6 +117,7 @@ class Training:
         place: Keeps its place in its loop, as a part of `kept`.
         may_train: The parameters that are exchanged although they may be frozen now.
         counted: Returns what it has counted in the running round.
+        callbacks: The time in their hooks counts as work, and not as a hang.
         follow: Is called after each round's result has arrived, also if the island sits it out.
     """
 
@@ -138,6 +139,7 @@ class Training:
     place: Part | None = None
     may_train: Collection[torch.Tensor] = ()
     counted: Callable[[], Counted | None] = lambda: None
+    callbacks: Sequence[object] = ()
     follow: Callable[[], None] | None = None
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from atoll.trainers.loop.count import Placed
-from atoll.trainers.loop.records import Restored, Step
+from atoll.trainers.loop.records import Phase, Restored, Step
 from atoll.trainers.state.kept_state import Part, Values, draws_part
 
 if TYPE_CHECKING:
@@ -22,13 +22,12 @@ class Place:
     """Adds the loop's own parts to a training's kept state.
 
     Attributes:
-        phase: Where the trainer is in its step. It is "step" while the job counts that; an adapter
-            names the rest.
         epoch: The trainer's, which stays behind the job's until its hooks have run.
     """
 
     def __init__(self, training: Training, schedules: Schedules) -> None:
-        self.phase, self.epoch = "between", 0
+        self.phase: Phase = "between"
+        self.epoch = 0
         self._kept, self._start, self._schedules = training.kept, training.start, schedules
         self._restored = Restored("between", 0, False)
         if (own := training.place) is not None:

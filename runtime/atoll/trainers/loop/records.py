@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from atoll.control.progress.counts import Counts
+
+Phase = Literal["step", "validation", "acts", "between"]
+"""Where a trainer is in its step. It is "step" while the job counts that."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +106,7 @@ class Restored:
     """The trainer has got the job's state, which is from this `phase` of a step in `epoch`. It must
     do the rest of that step. `stops` says that a callback had asked to stop."""
 
-    phase: str
+    phase: Phase
     epoch: int
     stops: bool
 
@@ -149,6 +152,16 @@ class Round:
     @property
     def is_alone(self) -> bool:
         return self.islands == 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Island:
+    """This island. It `is_restarted` if the launcher, and not a person, has started it again."""
+
+    name: str
+    is_first_process: bool
+    is_restarted: bool
+    is_leaving: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _NO_WEIGHTS = shutil.ignore_patterns("optimizer*", "atoll-*.pt")
 
 
-def own_folder(session: Session, name: str) -> Path | None:
+def _own_folder(session: Session, name: str) -> Path | None:
     """Returns a place for this island beside the job's local checkpoints, if it has any."""
     local = (url for url in session.settings.checkpoint_urls if "://" not in url)
     return next((Path(url).expanduser() / _name_of(session, name) for url in local), None)
@@ -38,7 +38,9 @@ class FormerBests:
     def __init__(self, session: Session, name: str = "") -> None:
         """`name` tells apart several kinds of best checkpoints in one folder."""
         self._session, self._name = session, _name_of(session, name)
-        self._own = own_folder(session, name)
+        self._own = _own_folder(session, name)
+        self.listing = _own_folder(session, f"-earlier{name}")
+        """A place for the names of the files that earlier runs have left."""
 
     def add(self, best: str, round_: int) -> None:
         """Keeps a file or a folder that was the best until `round_`."""

@@ -52,12 +52,12 @@ class TrlState:
     def seed_engine(self) -> None:
         """Gives the island its own seeds where an engine does not draw from the global generators.
         Call it once the job has begun."""
-        trainer, loop = self._trainer, self._loop
-        if not loop.session.draws.are_apart:
-            return
+        trainer = self._trainer
         engine = getattr(trainer, "vllm_generation", trainer)
         options = getattr(engine, "generation_kwargs", None) or {}
-        seeds = random.Random(loop.seed(options.get("seed") or trainer.args.seed))
+        if (seed := self._loop.own_seed(options.get("seed") or trainer.args.seed)) is None:
+            return
+        seeds = random.Random(seed)
         if (client := getattr(engine, "vllm_client", None)) is not None:
             self._overrides.wrap(client, "generate", functools.partial(_seeded_requests, seeds))
         elif options.get("seed") is not None:
