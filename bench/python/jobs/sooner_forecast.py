@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from sooner_cases import JOBS, ROUND_TRIP_MS, Case, Recipe
-from sooner_sites import ATOLL, RECIPE, trl_command
+from sooner_sites import ATOLL, KEEPS_MEMORY, RECIPE, trl_command
 from wan_lab import ROOT
 
 _FORECASTS = "forecasts.json"
@@ -42,9 +42,9 @@ def report_of(folder: Path, recipe: Recipe) -> Path:
 
 def rehearse(recipe: Recipe, folder: Path) -> str:
     """Returns the report. The forecast of a kill needs the time of the rehearsal's own."""
-    command = [str(RECIPE), *recipe.arguments]
+    command, variables = [str(RECIPE), *recipe.arguments], KEEPS_MEMORY
     if not recipe.layers:
-        command = trl_command(recipe, [folder])
+        command, variables = trl_command(recipe, [folder]), {}
     options = ["--json", "--time=30m", link_of(recipe)]
     options += [f"--method-options=fragments={recipe.fragments}"] * bool(recipe.fragments)
     is_killed = any(job.is_killed for job in JOBS if job.recipe == recipe)
@@ -52,7 +52,7 @@ def rehearse(recipe: Recipe, folder: Path) -> str:
     with subprocess.Popen(
         [*ATOLL, "rehearse", *options, *command],
         cwd=folder,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
+        env=os.environ | variables | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

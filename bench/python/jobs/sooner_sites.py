@@ -23,6 +23,9 @@ RECIPE = Path(__file__).with_name("sooner_recipe.py")
 ATOLL = (sys.executable, "-m", "atoll_launcher")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TIMEOUT_S, _POLL_S = 3600.0, 0.05
+KEEPS_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(1 << 32), "MALLOC_MMAP_THRESHOLD_": str(1 << 25)}
+"""A paced run keeps freed memory, as a GPU's allocator does. Otherwise every step would fault in
+its gradients' pages anew."""
 
 
 class CaseFailed(RuntimeError):
@@ -42,7 +45,9 @@ class Sites:
         for site in self.folders:
             site.mkdir(parents=True)
         self._command = [sys.executable, str(RECIPE), *case.recipe.arguments]
-        if not case.recipe.layers:
+        if case.recipe.layers:
+            self._environment |= KEEPS_MEMORY
+        else:
             self._command = trl_command(case.recipe, self.folders)
 
     def start(self) -> None:

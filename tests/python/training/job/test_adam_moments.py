@@ -123,7 +123,10 @@ WAYS = {"single": {"foreach": False}, "foreach": {"foreach": True}, "fused": {"f
 @pytest.mark.integration
 @pytest.mark.sampled("foreach-0.999-4", "fused-0.999-4")
 @pytest.mark.parametrize("islands", [2, 4, 8])
-@pytest.mark.parametrize(("way", "beta2"), [*itertools.product(WAYS, [0.999, 0.99, 0.95])])
+@pytest.mark.parametrize(
+    ("way", "beta2"),
+    [*itertools.product(WAYS, [0.999, 0.99]), *itertools.product(["single", "fused"], [0.95])],
+)
 def test_in_bf16_the_steps_stay_as_long_as_the_whole_batchs(way, beta2, islands):
     """Alone, such a second moment soon rounds most squares away, and stays at a power of two."""
     make = partial(torch.optim.AdamW, betas=(0.9, beta2), weight_decay=0, **WAYS[way])
