@@ -42,6 +42,7 @@ nav:
       - docs/train/trainers.md
       - docs/train/fine-tuning.md
       - docs/train/export.md
+      - docs/train/scripts.md
   - Size a job: docs/size/planning.md
   - Operate:
       - docs/operate/deploying.md
@@ -65,3 +66,4 @@ nav:
       - docs/internals/protocols.md
       - docs/internals/wire.md
       - docs/internals/testing.md
+      - docs/internals/suites.md

@@ -14,7 +14,7 @@ import forked
 from cited_commands import ROOT, call_of_program, calls_of_make, commands_in, make_rules
 
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PAGES += [ROOT / "bench/results/README.md"]
+PAGES += [ROOT / "bench/results/README.md", ROOT / "bench/results/studies.md"]
 PATH = re.compile(r"(?:tests|bench|examples|ops|runtime|launcher|csrc|docs|proto|\.ci)/[a-z_./-]*")
 
 

@@ -65,7 +65,6 @@ class Cell:
     Attributes:
         link: The steps that an exchange of the model is assumed to take.
         apart: The part of each class, or each kind of text, that lies at one site.
-        kills: An island is killed after every tenth of the run, and the loss is taken often.
         batches: Other batches that one site tries too, for the time to the islands' loss.
         rival: A task with another optimizer, whose site the cell is also compared with.
     """
@@ -75,14 +74,13 @@ class Cell:
     link: float = 30
     islands: int = 4
     apart: float = 0
-    kills: bool = False
     batches: tuple[int, ...] = ()
     rival: Task | None = None
 
     @property
     def name(self) -> str:
         more = f"-islands{self.islands}" * (self.islands != 4) + "-apart" * bool(self.apart)
-        return f"{self.task.name}-{self.steps}-link{self.link}{more}" + "-kills" * self.kills
+        return f"{self.task.name}-{self.steps}-link{self.link}{more}"
 
     @property
     def seeds(self) -> range:
@@ -97,9 +95,8 @@ class Cell:
             islands=self.islands,
             inner=self.task.inner,
             apart=self.apart,
-            kills=self.kills,
         )
-        scale = replace(self.task.scale, steps=self.steps, evaluations=40 if self.kills else 1)
+        scale = replace(self.task.scale, steps=self.steps, evaluations=1)
         return Trial(scale=scale, label=self.name, arm=arm, lr=lr, seed=seed)
 
 

@@ -1,6 +1,6 @@
 """The study `larger`: four islands and one site with 12.6 M parameters, for an accelerator. Pure.
 
-The README's headline and the planner's law rest on these jobs.
+The planner's law rests on these jobs.
 """
 
 from __future__ import annotations

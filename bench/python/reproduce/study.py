@@ -11,7 +11,7 @@
     study.py smoke           two tiny jobs
 
 Islands take the visible accelerators in turn. Jobs that have a result in --out are skipped, so an
-interrupted command can be repeated. With --out docs/results it updates docs/evidence/results.md and
+interrupted command can be repeated. With --out bench/results/studies it updates the tables of
 bench/results/studies.md.
 """
 
@@ -40,7 +40,6 @@ import cells
 import factor_tables
 import kinds
 import larger
-import picture
 import sections
 import summary
 import text
@@ -132,7 +131,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--arms", nargs="*", choices=ARMS)
     parser.add_argument("--rates", type=float, nargs="+")
     parser.add_argument("--seeds", type=int, nargs="+")
-    names = [*(one.name for one in CELLS), picture.NAME]
+    names = [one.name for one in CELLS]
     parser.add_argument("--cells", nargs="*", choices=names, metavar="CELL", help="of factor")
     parser.add_argument("--minutes", type=float, help="end then, and drop the running jobs")
     parser.add_argument("--jobs", type=int, default=1, help="jobs at a time")
@@ -158,12 +157,6 @@ def preload(*, pretrained: bool) -> None:
     modules = ["atoll.session.session", "torch._dynamo", "torch.distributed.fsdp"]
     modules.append("pytorch_optimizer")  # It is skipped if it is not installed.
     multiprocessing.set_forkserver_preload(modules + ["transformers.modeling_utils"] * pretrained)
-
-
-def pages_of(out: Path) -> tuple[Path, Path]:
-    """Returns the pages that may show the results in `out`."""
-    docs = out.resolve().parent
-    return docs / "evidence" / f"{out.name}.md", docs.parent / "bench" / out.name / "studies.md"
 
 
 def fill(
@@ -201,20 +194,14 @@ def fill(
 def publish(arguments: argparse.Namespace, **tables: str) -> None:
     for name, table in tables.items():
         print(table)
-        for page in pages_of(arguments.out):
-            summary.put_into(page, name, table)
+        summary.put_into(arguments.out.resolve().with_suffix(".md"), name, table)
 
 
 def measure_factor(arguments: argparse.Namespace) -> bool:
     """Runs what the chosen cells lack, and reports all cells. Returns whether nothing is left."""
     chosen = [one for one in CELLS if arguments.cells is None or one.name in arguments.cells]
-    draws = arguments.cells is None or picture.NAME in arguments.cells
-
-    def missing(results: list[summary.Result]) -> list[Trial]:
-        return cells.missing(chosen, results) or (picture.missing(results) if draws else [])
-
+    missing = partial(cells.missing, chosen)
     results = fill(arguments, missing)
-    picture.draw(results, arguments.out / "sooner.svg")
     print(factor_tables.site_table(CELLS, results))
     eight = [one for one in CELLS if (one.islands, one.steps) == (8, 2400)]
     publish(

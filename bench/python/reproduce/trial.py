@@ -147,8 +147,6 @@ def main(
         compile_whole(model, held_out[0][:batch_size].clone())
     rising = options_of(scale).warm_up
     choices: list[str] = []
-    curve_steps: list[int] = []
-    kill_steps: list[int] = []
     rounds: dict[int, Settings] = {}
     settings = {"coordinator": address, "job": "study", "island": f"island-{number}"}
     with atoll.join({**settings, "metrics_port": -1, "probe": False}) as session:
@@ -161,13 +159,12 @@ def main(
                 loss = pretrain.evaluate(model, *held_out, 64)
             sent = sum(stats.payload_bytes.values()) + stats.donated_bytes
             curve.append((outer.progress.tokens, sent, round(loss, 5)))
-            curve_steps.append(len(steps_s))
             if arm.method == "Auto":
                 choices.append(outer.choice)
 
         total = round(scale.steps * arm.longer) * scale.batch
         order = {"seed": trial.seed, "private": bool(arm.apart)}
-        members = before = None
+        members = None
         # The others would poll island 0's manifest until it has opened its data, and each answer
         # counts as sent. Sites with their own data open it together, and poll nothing.
         if number and not arm.apart:
@@ -179,8 +176,6 @@ def main(
             is_intact = session.view.ids == members and len(members) == arm.islands
             if not (is_intact or arm.churn or arm.kills):
                 raise SystemExit(f"{trial.name} lost an island, so its result would not count")
-            kill_steps += [len(steps_s)] * len({*(before or ())} - {*session.view.ids})
-            before = session.view.ids
             if number == 0 and len(curve) <= outer.progress.fraction * scale.evaluations:
                 evaluate()
             began_s, fraction = time.monotonic(), outer.position.fraction
@@ -215,8 +210,6 @@ def main(
                 "steps": outer.progress.steps,
                 "rounds": outer.round,
                 "curve": curve,
-                "curve_steps": curve_steps,
-                "kill_steps": kill_steps,
                 "choices": choices,
             }
             if scale.classifies:

@@ -1,7 +1,7 @@
 """The law for the tokens that `Auto`'s islands need to reach a loss, over those of one site. Pure.
 
-`SCALE` is fitted on the two largest runs in docs/evidence/results.md. The small cells of
-bench/results/studies.md give its `ERROR`, and a test compares the constants with their results.
+`SCALE` is fitted on the two largest runs in bench/results/studies.md. The small cells there give
+its `ERROR`, and a test compares the constants with their results.
 """
 
 from __future__ import annotations

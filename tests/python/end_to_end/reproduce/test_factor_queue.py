@@ -10,11 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-import picture
 import pytest
 from backlog import work_off
 from cells import CELLS, SHORTEST_STEPS, Cell, Results, missing
-from factor import STEP_COST
 from factor_tables import tables, time_table
 from studies import Trial
 
@@ -112,23 +110,6 @@ def test_the_site_gets_only_the_aids_that_help_it() -> None:
         results += map(aided, trials)
     assert Results(results).best_settings(MIDDLE.task, 2400) == (0.004, " +warm-up")
     assert "| 1.50 |" in tables([MIDDLE], results)
-
-
-def test_the_pictures_site_has_its_best_batch_and_ends_at_the_islands_loss() -> None:
-    results: list[Result] = []
-    while trials := picture.missing(results):
-        results += [trained(one, lambda _: 1.25) for one in trials]
-    ours, theirs = picture.jobs(Results(results))
-    assert ours["trial"]["arm"]["kills"]
-    assert (theirs["trial"]["scale"]["batch"], theirs["trial"]["lr"]) == (8, 0.004)
-    assert theirs["curve"][-1][2] == pytest.approx(ours["curve"][-1][2])
-
-
-def test_the_pictures_time_counts_the_batch_and_all_costs() -> None:
-    ours = trained(picture.CELL.trial(0.004, 0)) | {"steps": 2400, "curve_steps": [0, 2500]}
-    assert picture.times(ours) == pytest.approx([0, 2500 * 1.05 * (1 + STEP_COST)])
-    theirs = {"trial": asdict(picture.CELL.task.with_batch(8).alone(300, 0.004, 0)), "steps": 300}
-    assert picture.times(theirs | {"curve_steps": [300]}) == [600]
 
 
 def test_a_missing_seed_is_shown() -> None:

@@ -14,8 +14,7 @@ STUDY = Path(__file__).parents[4] / "bench/python/reproduce/study.py"
 @pytest.mark.processes
 @pytest.mark.full
 def test_arms_learn_from_as_many_tokens_and_are_not_repeated(tmp_path):
-    page = tmp_path / "evidence/results.md"
-    page.parent.mkdir()
+    page = tmp_path / "results.md"
     page.write_text("before\n<!-- smoke -->\n<!-- end -->\nafter\n<!-- end -->\n")
     command = [sys.executable, STUDY, "smoke", "--out", tmp_path / "results", "--cache", tmp_path]
     for more in (["--arms", "data-parallel"], []):

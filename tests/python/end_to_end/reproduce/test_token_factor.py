@@ -72,7 +72,7 @@ def test_runs_of_other_lengths_are_refused(site: list[Run]) -> None:
 
 
 def stored(study: str) -> list[dict]:
-    files = (ROOT / "docs/results").glob(f"{study}-*.jsonl")
+    files = (ROOT / "bench/results/studies").glob(f"{study}-*.jsonl")
     return [json.loads(line) for one in files for line in one.read_text().splitlines()]
 
 
@@ -104,9 +104,9 @@ def test_the_law_predicts_jobs_that_it_was_not_fitted_on(cell: cells.Cell) -> No
     assert max(ratio, 1 / ratio) <= 1 + cells.UNSEEN_MISS
 
 
-def test_the_headline_and_its_table_are_those_of_the_stored_jobs() -> None:
+def test_the_readmes_forecast_and_its_table_are_those_of_the_stored_jobs() -> None:
     results = stored("larger")
-    assert larger.table(results) in (ROOT / "docs/evidence/results.md").read_text()
+    assert larger.table(results) in (ROOT / "bench/results/studies.md").read_text()
     slow, fast = (times_sooner(4, one.factor, one.waiting) for one in larger.outcomes(results))
     assert f"{slow:.1f} to {fast:.1f} times sooner" in (ROOT / "README.md").read_text()
 

@@ -15,7 +15,7 @@ import script_run
 import torch
 
 RUNNER = Path(script_run.__file__)
-PAGE = Path(__file__).parents[4] / "bench" / "results" / "scripts.md"
+PAGE = Path(__file__).parents[4] / "docs" / "train" / "scripts.md"
 GENERATED = re.compile(r"(?<=<!-- generated from the test's table -->\n).*(?=<!-- end -->)", re.S)
 SECTIONS = script_run.table()
 SCRIPTS = {name: one for section in SECTIONS.values() for name, one in section.items()}

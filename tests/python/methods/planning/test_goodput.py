@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from atoll.methods.planning.goodput import ROUNDS, FailureModel, Goodput, best, goodput
 
 YEAR_S = 365 * 86_400.0
-PUBLISHED = Path(__file__).parents[4] / "docs/results/goodput.json"
+PUBLISHED = Path(__file__).with_name("published_goodput.json")
 
 
 def predicted(
