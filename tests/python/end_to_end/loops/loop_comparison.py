@@ -2,7 +2,7 @@
 
 A single island without a fault must have every event of the run alone, with all its values. In any
 job, each start of a script must have an unbroken stretch of the job's events, and together they
-must have all. Only these things may differ, as docs/train/trainers.md says:
+must have all. Only these things may differ, as docs/internals/architecture.md says:
 
 - An outer step rounds the weights in their last bit, on a single island too.
 - Several islands take an epoch's samples in another order, and each calls its first batch 0.
