@@ -419,7 +419,7 @@ image-%: build-debian $(if $(filter file,$(origin IMAGE_CORE)),compile-native)
 FORCE:
 
 # The last release, from this repository's history. It is built only if its core differs from today's.
-LAST_RELEASE := dcdf09ac
+LAST_RELEASE := d2695ade
 earlier := .venv-yaml/atoll-$(LAST_RELEASE)
 .venv-yaml/atoll-last: $(earlier)/bin/atoll
 	@ln -sfn $(notdir $(earlier)) $@
