@@ -93,11 +93,6 @@ def modules_of(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
     return list(by_path.values())
 
 
-def children_of(module: torch.nn.Module) -> dict[str, Any]:
-    """Returns the dictionary in which a module, also a container, looks up its children."""
-    return module._modules
-
-
 def parameters_of(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """Returns the parameters by name. A tied parameter appears once, under its first name.
 

@@ -55,11 +55,7 @@ def _describe(endpoint: str, error: grpc.aio.AioRpcError) -> str:
 
 
 class EtcdError(Exception):
-    """A call failed. `answered` is true if etcd refused it, and false if it timed out."""
-
-    def __init__(self, message: str, *, answered: bool) -> None:
-        super().__init__(message)
-        self.answered = answered
+    """etcd has refused a call, or has not answered it in time."""
 
 
 class EtcdClient:
@@ -95,7 +91,7 @@ class EtcdClient:
         request = pb.LeaseGrantRequest(TTL=ttl_s)
         reply = await self.call("Lease/LeaseGrant", request, pb.LeaseGrantResponse, timeout_s)
         if reply.error:
-            raise EtcdError(reply.error, answered=True)
+            raise EtcdError(reply.error)
         return reply.ID, float(reply.TTL)
 
     async def revoke(self, lease: int, *, timeout_s: float) -> None:
@@ -138,14 +134,14 @@ class EtcdClient:
                 if self._login and any(phrase in problem for phrase in _LOG_IN_AGAIN):
                     self._token = None
                 elif error.code() not in _RETRYABLE_CODES:
-                    raise EtcdError(problem, answered=True) from error
+                    raise EtcdError(problem) from error
             except TimeoutError:
                 problem = f"{endpoint}: no answer"
                 timeouts += 1
             if self._current == index:  # concurrent calls must not skip a member between them
                 self._current = (index + 1) % members
             await asyncio.sleep(min(PAUSE_S, max(0.0, deadline - time.monotonic())))
-        raise EtcdError(problem, answered=False)
+        raise EtcdError(problem)
 
     async def call_each(self, method: str, request: Any, *, timeout_s: float) -> None:
         """Makes the call on every reachable member in turn. Raises EtcdError."""
@@ -154,7 +150,7 @@ class EtcdClient:
                 await self._unary(endpoint, method, request, pb.Ignored, timeout_s)
             except grpc.aio.AioRpcError as error:
                 if error.code() not in _RETRYABLE_CODES:
-                    raise EtcdError(_describe(endpoint, error), answered=True) from error
+                    raise EtcdError(_describe(endpoint, error)) from error
 
     async def _log_in(self, endpoint: str, timeout_s: float) -> None:
         if self._login is None or self._token is not None:

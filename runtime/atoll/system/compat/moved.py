@@ -190,6 +190,7 @@ MODULES = {
     "atoll.system.accelerator.probe": "atoll.model.flat.probe",
     "atoll.system_calls": "atoll.system.system_calls",
     "atoll.text_files": "atoll.system.text_files",
+    "atoll.trainers.callback_work": "atoll.trainers.loop.callback_work",
     "atoll.training.island.divided_state": "atoll.restoring.divided_state",
     "atoll.training.island.slices": "atoll.model.flat.slices",
     "atoll.training.island.small_island": "atoll.training.rounds.small_island",

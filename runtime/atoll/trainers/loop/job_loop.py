@@ -319,7 +319,7 @@ class JobLoop:
         `count` can count them cheaply in any batches."""
         feeding = self._driver.feeding
         assert feeding is not None
-        return feeding.weighing.whole(self.last_step, "targets", own, count)
+        return feeding.weighing.targets(self.last_step, own, count)
 
     def clip(
         self, clip: Callable[..., Any], parameters: Any, max_norm: float, *more: Any, **named: Any

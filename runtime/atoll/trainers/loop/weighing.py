@@ -64,16 +64,14 @@ class Weighing:
             weight *= targets / (mean * own) if mean else 1
         return weight
 
-    def whole(
-        self, step: Step, name: str, own: float, count: Callable[[list[Any]], float] | None = None
-    ) -> float:
-        """Returns the whole step's sum of what the island has `own` of. Call it once in a step.
+    def targets(self, step: Step, own: float, count: Callable[[list[Any]], float] | None) -> float:
+        """Returns the whole step's targets, of which the island has `own`. Call it once in a step.
         `count` gives that sum if every process has the given batches, and may communicate."""
         if step.samples == step.whole:
             return own
         mean = self._read(self._first, step.usual, step, count) if count else None
         if mean is None:
-            return self.estimates[name].whole([own], step.samples, step.whole)
+            return self.estimates["targets"].whole([own], step.samples, step.whole)
         return mean * step.whole / self._processes
 
     def whole_norm(self, step: Step, norm: Any) -> Any:

@@ -263,9 +263,8 @@ async def test_another_member_is_asked_when_one_does_not_answer(etcd):
         assert await client.keep_alive(lease, timeout_s=5.0) >= 2
         await client.revoke(lease, timeout_s=5.0)
         assert await client.keep_alive(lease, timeout_s=5.0) == 0
-        with pytest.raises(EtcdError, match="not_found") as error:
+        with pytest.raises(EtcdError, match="not_found"):
             await client.revoke(lease, timeout_s=5.0)
-        assert error.value.answered
         await client.close()
 
 
