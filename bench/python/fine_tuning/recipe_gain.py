@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from recipe_judge import Judge
-from recipe_task import BATCH, HELD_OUT, prepare
+from recipe_task import HELD_OUT, prepare
 
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.append(str(ROOT / "tests" / "python"))
@@ -66,9 +66,8 @@ def measure(judge: Judge, folder: Path, run: dict[str, Any], options: str) -> di
         if run["job"] == "alone":
             shutil.copytree(saved, alone, dirs_exist_ok=True)
         figures = {"loss": judge.loss(saved, task), "divergence": judge.divergence(saved, alone)}
-    curve = [[one["step"], round(one["loss"], 4)] for one in state["log_history"] if "loss" in one]
     figures |= {"before": judge.base_loss[task], "steps_taken": state["global_step"]}
-    return run | figures | {"curve": curve, "seconds": round(time.monotonic() - began_s)}
+    return run | figures | {"seconds": round(time.monotonic() - began_s)}
 
 
 def key_of(run: dict[str, Any]) -> tuple[Any, ...]:
@@ -85,31 +84,6 @@ def distance_of(runs: dict[tuple[Any, ...], dict[str, Any]], key: tuple[Any, ...
     return float(runs[key]["divergence"] / unit)
 
 
-def draw(runs: list[dict[str, Any]], path: Path) -> None:
-    """Draws the runs of one recipe and length. A job's line is the mean of its seeds."""
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(8, 2.8), layout="tight")
-    axes = figure.subplots()
-    for at, job in enumerate(dict.fromkeys(run["job"] for run in runs)):
-        own = [run for run in runs if run["job"] == job]
-        sites, color = (1, "0.45") if job == "alone" else (int(job.split(":")[0]), f"C{at - 1}")
-        samples = [step * BATCH / sites for step, _ in own[0]["curve"]]
-        points = zip(*(run["curve"] for run in own), strict=True)
-        losses = [statistics.fmean(loss for _, loss in point) for point in points]
-        label = "the recipe alone" if sites == 1 else f"{sites} sites"
-        label += f": held-out loss {statistics.fmean(run['loss'] for run in own):.2f}"
-        axes.plot(
-            samples, losses, color=color, linewidth=2, label=label, markevery=[-1], marker="o"
-        )
-    axes.set(xlabel="samples that each site has computed", ylabel="training loss", xlim=0)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    with rc_context({"svg.hashsalt": path.name}):  # The same runs then give the same file.
-        figure.savefig(path, metadata={"Date": None})
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--recipes", nargs="+", choices=RATES | HARD, default=[*RATES])
@@ -120,7 +94,6 @@ def main() -> None:
     parser.add_argument("--options", default="", help="further --method-options; use another --out")
     parser.add_argument("--folder", type=Path, default=ROOT / "build-recipes")
     parser.add_argument("--out", type=Path, default=ROOT / "build-recipes" / "runs.jsonl")
-    parser.add_argument("--picture", type=Path, help="draws the first of the recipes and steps")
     args = parser.parse_args()
     if not (args.folder / "rows.jsonl").exists():
         prepare(args.folder)
@@ -141,10 +114,6 @@ def main() -> None:
                 f"improvement {improvement_of(runs, key):.3f}, {far}{run['seconds']} s",
                 flush=True,
             )
-    if args.picture:
-        lines = ["alone", *args.jobs]
-        drawn = itertools.product(args.recipes[:1], args.steps[:1], lines, args.seeds)
-        draw([runs[key] for key in drawn], args.picture)
     print("| recipe | steps | job | loss before, alone, in the job | improvements | distances |")
     print("|---|---|---|---|---|---|")
     for cell in itertools.product(args.recipes, args.steps, args.jobs):

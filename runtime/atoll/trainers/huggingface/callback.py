@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 class AtollCallback(TrainerCallback):
     """Runs a Hugging Face Trainer as an island.
 
-    The islands divide each batch, and use every sample once. The trainer's step, schedule, early
+    The islands divide the steps, and use every sample once. The trainer's step, schedule, early
     stopping and checkpoints are the job's, and it ends with the job's parameters.
     """
 

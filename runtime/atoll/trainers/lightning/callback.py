@@ -52,7 +52,7 @@ _IN_TURNS = (
 class AtollCallback(Callback):
     """Runs a Lightning Trainer as an island. The module must have exactly one optimizer.
 
-    The islands divide each batch, and use every sample once. The trainer's step, schedules, early
+    The islands divide the steps, and use every sample once. The trainer's step, schedules, early
     stopping and checkpoints are the job's, and it ends with the job's parameters.
     """
 

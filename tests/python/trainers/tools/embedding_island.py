@@ -1,6 +1,6 @@
 """An unchanged script of sentence-transformers: `embedding_island.py MODEL KIND`.
 
-It notes the texts of each training batch, and the weights with which it ends.
+It notes the texts of each training batch, its last evaluation, and the weights with which it ends.
 """
 
 import hashlib
@@ -70,7 +70,12 @@ class Noting(trainer):
 usual = {"num_train_epochs": 2, "per_device_train_batch_size": 4, "learning_rate": 1e-3}
 usual |= {"use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True}
 sites.before_training()
-Noting(model, arguments(f"out-{name}", **usual, **options), train_dataset=data, loss=loss).train()
+usual |= {"eval_strategy": "epoch", "per_device_eval_batch_size": 16}
+config = arguments(f"out-{name}", **usual, **options)
+(noting := Noting(model, config, train_dataset=data, eval_dataset=data, loss=loss)).train()
+logged = {key: value for line in noting.state.log_history for key, value in line.items()}
+evaluated = {key: logged[key] for key in logged if key.startswith("eval") and key.endswith("loss")}
+Path(f"{name}.losses").write_text(json.dumps(evaluated))
 modules = [model, *(loss.values() if isinstance(loss, dict) else [loss])]
 weights = b"".join(p.detach().numpy().tobytes() for one in modules for p in one.parameters())
 Path(f"{name}.weights").write_text(hashlib.sha256(weights).hexdigest())

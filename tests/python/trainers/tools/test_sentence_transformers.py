@@ -30,6 +30,8 @@ def test_islands_divide_the_batches_and_end_with_one_model(tmp_path, kind, proce
     for rank in range(processes):  # The library keeps a loss's weights out of DDP.
         first, second = (one.read_text() for one in tmp_path.glob(f"island-?.{rank}.weights"))
         assert first == second
+    first, second = (json.loads(one.read_text()) for one in tmp_path.glob("island-?.0.losses"))
+    assert first == second != {}
     lines = [line for one in tmp_path.glob("*.batches") for line in one.read_text().splitlines()]
     uses = collections.Counter(str(text) for line in lines for text in json.loads(line))
     wanted = 2 * (192 if kind == "round_robin" else 256)
