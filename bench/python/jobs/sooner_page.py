@@ -60,7 +60,8 @@ loss.
 
 A small Llama really trains, and each step then sleeps until its 32 rows have taken their time. So
 half a batch takes half the time, which a real GPU reaches only with large steps. Model and
-bandwidth are scaled down alike, and the round trip is not.
+bandwidth are scaled down alike, and the round trip is not. In all these runs `malloc` keeps freed
+memory, as a GPU's allocator does.
 
 | recipe | stands for | parameters | link, Mbit/s | fragments | steps |
 |---|---|---|---|---|---|
@@ -166,7 +167,7 @@ def _parts_row(job: Case, run: Result) -> list[str]:
 
 def _conditions(runs: dict[Case, Result]) -> str:
     text = "Each figure is a single run. One machine with two cores ran all sites and the emulator."
-    text += " With eight sites both were full, and other work took about a third of one."
+    text += " Some runs had other work beside them, which their load includes."
     if runs:
         text += f" The jobs ran at commit {', '.join(sorted({x.commit for x in runs.values()}))}."
     if missing := [f"`{job.name}`" for job in JOBS if job not in runs]:
