@@ -430,6 +430,16 @@ def warning_of(steps, exchange_s, step_s=4.0, islands=4, fine_tunes=False, **opt
     return AutoPolicy(numel=8 * 10**9, largest=1 / 32, **options).too_few_rounds(state, islands)
 
 
+def test_exchanges_that_probes_have_slowed_do_not_make_a_link_count_as_slow():
+    def warning(*exchanges_s):
+        memory = {"exchanges": [[s, 2.125] for s in exchanges_s], "steps": {"a": [0.25]}}
+        state = ProgressState(done=Work(steps=30), goal=Work(steps=120), memory=memory)
+        return AutoPolicy(numel=2_200_000).too_few_rounds(state, 8)
+
+    assert warning(*[3.5] * 7)
+    assert warning(1.0, 3.6, 2.5, 4.2, 5.9, 2.4, 4.1) is None
+
+
 def hours_of(steps, cost):
     """Counts tokens and waiting in the rounds that the policy really chooses."""
     rounds = rounds_of(steps, cost, largest=1 / 32)

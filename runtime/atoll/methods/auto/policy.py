@@ -206,10 +206,10 @@ class AutoPolicy:
         return _fastest_step_s(memory) if self.assumed_steps is None else math.inf
 
     def too_few_rounds(self, progress_state: ProgressState, islands: int) -> str | None:
-        """Returns a warning if the measured link is too slow for the run's length."""
+        """Returns a warning if the link is too slow for the run's length, even at its best."""
         memory, given = progress_state.memory, {**self.given, **progress_state.pinned}
         steps = progress_of(progress_state.done, progress_state.goal).total_steps
-        cost = exchange_steps(memory, recipe.COARSE)
+        cost = exchange_steps(memory, recipe.COARSE, at_best=True)
         is_chosen = self.budget or self.assumed_steps or given.keys() & {"sync_every", "codec"}
         if is_chosen or islands == 1 or not (steps and cost):
             return None
@@ -283,7 +283,7 @@ def _fastest_step_s(memory: Mapping[str, Any]) -> float:
     return float(min(steps_s, default=0.0))
 
 
-def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:
+def exchange_steps(memory: Mapping[str, Any], codec: str | None, *, at_best: bool = False) -> float:
     """Returns the duration of an exchange in the fastest island's steps, or 0 if unknown.
 
     More bits are assumed to take longer in proportion, and fewer bits just as long. The first
@@ -291,7 +291,7 @@ def exchange_steps(memory: Mapping[str, Any], codec: str | None) -> float:
     """
     step_s = _fastest_step_s(memory)
     seconds = [s * max(1.0, _bits(codec) / bits) for s, bits in memory.get("exchanges", ())]
-    typical = median_low if len(seconds) == HISTORY else min
+    typical = min if at_best or len(seconds) < HISTORY else median_low
     return float(typical(seconds) / step_s) if seconds and step_s else 0.0
 
 
