@@ -170,6 +170,7 @@ def _conditions(runs: dict[Case, Result]) -> str:
     text += " Some runs had other work beside them, which their load includes."
     if runs:
         text += f" The jobs ran at commit {', '.join(sorted({x.commit for x in runs.values()}))}."
+    paragraphs = [text]
     if missing := [f"`{job.name}`" for job in JOBS if job not in runs]:
-        text += f" These have not been run: {', '.join(missing)}."
-    return textwrap.fill(text, 100, break_on_hyphens=False)
+        paragraphs.append(f"These have not been run: {', '.join(missing)}.")
+    return "\n\n".join(textwrap.fill(one, 100, break_on_hyphens=False) for one in paragraphs)
