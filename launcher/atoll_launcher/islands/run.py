@@ -35,6 +35,7 @@ from atoll_launcher.machine.own_address import (
     warn_of_loopback,
 )
 from atoll_launcher.machine.ports import check_port
+from atoll_launcher.machine.stop_signals import handle_stop_signals
 from atoll_launcher.settings import AllSettings
 from atoll_launcher.sinks.background import open_sinks
 from atoll_launcher.trust.access import Access, access_of
@@ -62,10 +63,16 @@ def run(request: RunRequest) -> int:
         raise LauncherError(f"--workers needs a Python script, and {request.script} is a program")
     words = preflight.program_of(request.script, request.arguments, request.is_module)
     options = shlex.join(sys.argv[1 : -1 - len(request.arguments)])
-    with contextlib.closing(OwnCommand(words, settings, options)) as command:
-        if (ended := asyncio.run(command.until_training())) is not None:
+
+    async def until_training(stack: contextlib.ExitStack) -> OwnCommand:
+        handle_stop_signals(lambda _: None)  # One during the start waits for the command's handler.
+        command = stack.enter_context(contextlib.closing(OwnCommand(words, settings, options)))
+        if (ended := await command.until_training()) is not None:
             raise LauncherError(ended.message, ended.code)
-        return _run_islands(request, command)
+        return command
+
+    with contextlib.ExitStack() as stack:
+        return _run_islands(request, asyncio.run(until_training(stack)))
 
 
 def _run_islands(request: RunRequest, command: OwnCommand | None) -> int:

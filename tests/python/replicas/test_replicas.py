@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -60,8 +59,10 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
                 return
             job.start("c", joiner)
             assert is_ready.wait(PATIENCE_S)
-            with suppress(DeadlineExceeded):  # it enters after the ops in flight
-                session._client.wait(lambda now: joiner_ids[0] in now.view.ids, 0.3)
+            # It enters after the ops in flight.
+            session._client.wait(
+                lambda now: joiner_ids[0] in (*now.coming, *now.view.ids), PATIENCE_S
+            )
 
         if session.island == "a":
             list(model.parameters())[parameter_index].register_post_accumulate_grad_hook(pause)
