@@ -215,7 +215,8 @@ def test_an_island_that_gets_sigterm_leaves_after_its_round(tmp_path):
     plan = {"dies_at": [0, 6], "signal": signal.SIGTERM, "options": BLOCKING}
     outcome = Outcome(tmp_path, "lightning", flags="--max-restarts=0", **plan)
     assert outcome.counted == outcome.seen
-    assert sum(one["island"] for one in outcome.seen) in (8, 12)
+    # The islands take turns, so each has two steps of a round.
+    assert sum(one["island"] for one in outcome.seen) in (4, 6)
     outcome.check_passes(200)
 
 

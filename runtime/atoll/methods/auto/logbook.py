@@ -93,11 +93,13 @@ class Logbook:
         session, progress_state = self._rounds.session, self._rounds.controller.progress_state
         islands = len(self._rounds.shared.ledger.shares)
         timed = len(progress_state.memory.get("exchanges", ()))
-        if not session.has_link_figures:
+        if session.settings.probe and not session.has_link_figures:
             self._probed_round = self._rounds.running
         is_clean = timed == HISTORY or self._rounds.round > self._probed_round + _REPORTED_ROUNDS
         if islands > self._judged_islands and timed >= _TIMED_EXCHANGES and is_clean:
-            self._judged_islands = islands
-            is_oldest = session.view.ids[:1] == (session.peer_id,)
-            if is_oldest and (warning := self._policy.too_few_rounds(progress_state, islands)):
+            warning = self._policy.too_few_rounds(progress_state, islands)
+            # If only some exchanges are too slow, later ones decide.
+            if warning or not self._policy.too_few_rounds(progress_state, islands, at_best=False):
+                self._judged_islands = islands
+            if warning and session.view.ids[:1] == (session.peer_id,):
                 logger.warning("%s", warning)

@@ -205,11 +205,14 @@ class AutoPolicy:
             return 0.0
         return _fastest_step_s(memory) if self.assumed_steps is None else math.inf
 
-    def too_few_rounds(self, progress_state: ProgressState, islands: int) -> str | None:
-        """Returns a warning if the link is too slow for the run's length, even at its best."""
+    def too_few_rounds(
+        self, progress_state: ProgressState, islands: int, at_best: bool = True
+    ) -> str | None:
+        """Returns a warning if the link is too slow for the run's length, judged by its fastest
+        exchange or else by its typical one."""
         memory, given = progress_state.memory, {**self.given, **progress_state.pinned}
         steps = progress_of(progress_state.done, progress_state.goal).total_steps
-        cost = exchange_steps(memory, recipe.COARSE, at_best=True)
+        cost = exchange_steps(memory, recipe.COARSE, at_best=at_best)
         is_chosen = self.budget or self.assumed_steps or given.keys() & {"sync_every", "codec"}
         if is_chosen or islands == 1 or not (steps and cost):
             return None

@@ -37,16 +37,17 @@ def test_the_shares_are_those_that_sites_can_have(batch, grain, processes, share
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("stack", "evaluations", "saves", "files"),
+    ("stack", "samples", "evaluations", "saves", "files"),
     [
-        ("loop", 0, 0, []),
-        ("trainer", 3, 2, ["checkpoint-20", "checkpoint-40"]),
-        ("lightning", 4, 2, ["step=20.ckpt", "step=40.ckpt"]),
+        ("loop", (2, 4, 8, 16), 0, 0, []),
+        ("trainer", (8, 16), 3, 2, ["checkpoint-20", "checkpoint-40"]),
+        ("lightning", (16,), 4, 2, ["step=20.ckpt", "step=40.ckpt"]),
     ],
 )
 def test_a_script_is_timed_and_leaves_only_its_own_files(
-    stack, evaluations, saves, files, tmp_path, monkeypatch
+    stack, samples, evaluations, saves, files, tmp_path, monkeypatch
 ):
+    """The trainers have a loss of their own, so neither a batch nor an evaluation is cut."""
     pytest.importorskip({"loop": "torch", "trainer": "transformers"}.get(stack, stack))
     (tmp_path / "work").mkdir()
     shutil.copy(Path(__file__).with_name("shared_out.py"), tmp_path / "work")
@@ -61,11 +62,13 @@ def test_a_script_is_timed_and_leaves_only_its_own_files(
 
     forecast = forecast_of(evidence)
     assert (recipe := forecast.recipe), (forecast.verdict, evidence.timed.tails)
-    assert (recipe.steps, recipe.epochs, recipe.samples) == (40, 2, (2, 4, 8, 16))
+    assert (recipe.steps, recipe.epochs, recipe.samples) == (40, 2, samples)
     assert all(step["script_s"] > ROW_S * step["samples"] for step in evidence.timed.steps()[1:])
     assert (recipe.evaluations, recipe.saves, recipe.save_s > 0) == (evaluations, saves, saves > 0)
     assert recipe.evaluation_s >= 48 * ROW_S * bool(evaluations)
-    assert recipe.evaluation_parts == (6 if evaluations else 1)
+    assert recipe.evaluation_parts == 1
+    evidence.timed.by_kind.pop("whole evaluation", None)  # As if all its code were a library's.
+    assert forecast_of(evidence).recipe.evaluation_parts == (6 if evaluations else 1)
     assert min(recipe.start_s, recipe.end_s, recipe.launcher_s, recipe.round_s) > 0
     assert (tmp_path / "out.ends").read_text().count("\n") == 1
     assert sorted(path.name for path in tmp_path.glob("out/*")) == files
