@@ -16,7 +16,8 @@ import signal
 import sys
 import sysconfig
 import time
-from functools import partialmethod
+from collections.abc import Callable
+from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -62,8 +63,12 @@ class Pace(TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         note("ends", state.global_step)
 
-    def on_prediction_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        time.sleep(MICRO_BATCH * self._row_s / 3)
+    def kernel(self, run: Callable[..., torch.Tensor], *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Surrounds the loss's kernel, which runs once for each batch that is really evaluated.
+        A callback would also be called for the batches of other sites."""
+        if not torch.is_grad_enabled():
+            time.sleep(MICRO_BATCH * self._row_s / 3)
+        return run(*args, **kwargs)
 
 
 class PacedTrainer(Trainer):
@@ -156,6 +161,7 @@ def main() -> None:
         callbacks=[pace, KillOnce()],
     )
     trainer.pace = pace
+    torch.nn.functional.cross_entropy = partial(pace.kernel, torch.nn.functional.cross_entropy)
     if options.ddp > 1:  # All ranks have built the same weights, so none need be sent.
         make = DistributedDataParallel.__init__
         DistributedDataParallel.__init__ = partialmethod(make, init_sync=False)
