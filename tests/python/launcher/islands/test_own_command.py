@@ -225,6 +225,27 @@ def test_a_signal_before_the_handover_leaves_no_process(site):
         assert launcher.wait() == 143
 
 
+SIGNALLED_AT_THE_START = """
+import os, runpy, signal
+from atoll_launcher.islands.starting.own_command import OwnCommand
+
+def start(*arguments, real=OwnCommand.__init__):
+    real(*arguments)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+OwnCommand.__init__ = start
+runpy.run_module("atoll_launcher", run_name="__main__")
+"""
+
+
+@pytest.mark.processes
+def test_a_signal_while_the_command_starts_is_handled(site):
+    words = [sys.executable, "-c", SIGNALLED_AT_THE_START, "run", "--standalone", "sleep", "200"]
+    with patience.Popen(words, cwd=site, env=ENV, stderr=subprocess.PIPE) as launcher:
+        assert b"sleep was stopped before its end" in launcher.stderr.read()
+        assert launcher.wait() == 143
+
+
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.timeout(300)
