@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+import tempfile
 import time
 
 import pytest
@@ -130,9 +131,12 @@ def test_failing_checkpoints_a_full_disk_and_an_old_certificate(launch, script, 
     job = launch("run", "--standalone", "--authority=certs", script(TRAINS), env=env)
     screen(rf".*No space left on device, since {CLOCK}.*make room.*ends in 3 days.*certs extend")
     job.wait_for("checkpoint")
-    (tmp_path / "saved").rename("moved")
-    with fault(tmp_path / "saved"):
-        screen(rf"No checkpoint since {CLOCK}.*atoll logs island-0")
+    saved = tmp_path / "saved"
+    while not saved.is_file():  # The job can make the folder again before the file is there.
+        saved.rename(tempfile.mkdtemp(dir=tmp_path))
+        with contextlib.suppress(FileExistsError):
+            saved.touch(exist_ok=False)
+    screen(rf"No checkpoint since {CLOCK}.*atoll logs island-0")
 
 
 @pytest.mark.full
