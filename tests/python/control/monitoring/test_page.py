@@ -202,6 +202,20 @@ def test_curves_have_values_under_the_pointer(browser, few):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("low", "high"), [(0.16, 0.24), (0.105, 0.295), (2.3, 9.1), (0.2, 0.2)])
+def test_the_labels_of_the_loss_are_near_its_values(browser, few, low, high):
+    """The first range has room for one label only."""
+    browser.show(few.url, **DESKTOP)
+    browser.until(islands(9))
+    labels = browser.evaluate(
+        f"points.forEach((point, at) => point[2] = point[5] = at % 2 ? {low} : {high});"
+        "drawCurves();"
+        "[...document.querySelectorAll('#loss text[x=\"40\"]')].map(one => +one.textContent)"
+    )
+    assert labels
+    assert all(0.85 * low <= label <= 1.15 * high for label in labels), labels
+
+
 def test_a_hundred_islands(browser, many):
     browser.show(many.url, **DESKTOP)
     browser.until(f"{LIVE} && document.querySelectorAll('#islands tr').length === 100")
