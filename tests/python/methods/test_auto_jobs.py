@@ -128,6 +128,24 @@ def test_one_island_of_a_job_warns_once_of_too_few_rounds(monkeypatch, caplog):
     assert caplog.messages.count("too few rounds") == 1
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize(("at_first", "warnings"), [("some are too slow", 1), (None, 0)])
+def test_later_exchanges_judge_a_link_only_if_some_were_too_slow(
+    monkeypatch, caplog, at_first, warnings
+):
+    asked = set()
+
+    def verdict(policy, _state, _islands, at_best=True):
+        if at_best:
+            return "too few rounds" if id(policy) in asked else None
+        asked.add(id(policy))
+        return at_first
+
+    monkeypatch.setattr(AutoPolicy, "too_few_rounds", verdict)
+    run_job(atoll.Auto, rounds=12, founders=2)
+    assert caplog.messages.count("too few rounds") == warnings
+
+
 @pytest.mark.parametrize(
     ("rules", "stored", "cut"),
     [
