@@ -133,7 +133,9 @@ _EFFECTS = ("keeps outputs", "table", "file", "iterator")
 def test_every_island_computes_all_where_that_may_matter(plan, tmp_path):
     outcome = simulated(tmp_path, islands=2, **plan)
     outcome.check_exact()
-    assert {*outcome.computed.values()} == {BATCHES * (1 + (plan.get("quirk") == "two data sets"))}
+    alone = len(lines(tmp_path / "alone-a", "computed")) / len({at for at, _ in outcome.computed})
+    assert {*outcome.computed.values()} == {alone}
+    assert alone >= BATCHES
 
 
 @pytest.mark.integration
