@@ -133,8 +133,9 @@ def weights_of(model):
 
 
 def main(plans, update_of=update_of):
-    def callback(plan):  # A trainer that notes its rows is no longer a library's own.
-        divide = {"divide": "mean"} if plan.get("kills") else {}
+    def callback(plan):
+        # Islands would take turns if a trainer notes its rows, or refills its generations.
+        divide = {"divide": "mean"} if plan.get("kills") or plan.get("dynamic_sample") else {}
         return AtollCallback(atoll.Auto, sync_every=8, codec="fp32", **divide)
 
     updates = [update_of([callback(plan)], **plan) for plan in plans]

@@ -174,7 +174,8 @@ def test_a_schedule_of_accelerate_has_the_jobs_rate_after_another_islands_was_lo
     text = text.replace("BY_EPOCH, by_epoch=shown if", f"BY_EPOCH, {shown}by_epoch=shown if")
     text = text.replace("BY_EPOCH, OUT = True", "BY_EPOCH, OUT = False")
     plain = reference(replace(script, text=text), History(islands=2, is_exact=False))
-    job = with_faults(plain, Fault(kind=kind, at=5))
+    # After a later outage the other island would end the run alone.
+    job = with_faults(plain, Fault(kind=kind, at=5 if kind == "kill" else 1))
     steps = [step for life in job.lives for step in life.steps]
     assert sum(step.enters for step in steps) == 3
     rates = [step.by_step["rate"] for step in steps]
@@ -194,7 +195,7 @@ def test_a_killed_trainer_has_the_same_bits_if_its_exchanges_overlap(library, at
 @pytest.mark.parametrize(
     ("seed", "outcome"),
     [
-        pytest.param(1054, "warned", id="back after the last step"),
+        pytest.param(1054, "same", id="back after the last step"),
         pytest.param(1057, "same", id="killed with an event pending"),
         pytest.param(3020, "same", id="SIGTERM in the last step"),
         pytest.param(3176, "same", id="restarted after the other has finished"),
