@@ -154,8 +154,6 @@ class Run:
 
     def saw(self, numbers, inner):
         """Notes a batch before its step, with the rate and a draw from each generator."""
-        if not torch.is_grad_enabled():  # atoll tries a trainer's loss.
-            return
         draws = [torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()]
         self.note(samples=numbers.tolist(), rate=float(inner.param_groups[0]["lr"]), draws=draws)
         self._batches += self.kills
