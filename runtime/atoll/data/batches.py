@@ -27,7 +27,7 @@ from atoll.data.loading import Loader
 from atoll.data.order import order_of
 from atoll.data.plan import Plan, groups_in, micro_batches, part
 from atoll.data.ranks import WHOLE, DataRank
-from atoll.data.records import Drawn, StepShape, passed
+from atoll.data.records import Drawn, StepShape
 from atoll.data.sampling import Pass, next_positions, sample_lists
 from atoll.data.tokens import TokenCounter, tokens_of
 
@@ -552,7 +552,7 @@ def passed_steps(method: RoundMethod, cursor: Cursor, turn: int) -> Iterator[Dra
     for number in range(first, len(sizes)):
         if sizes[number] or method.turn != turn:
             return
-        yield passed(number, len(sizes))
+        yield Drawn(None, StepShape(batches=0, number=number, steps=len(sizes)))
 
 
 def _around(

@@ -387,7 +387,7 @@ def _take_by_site(
 def _take_alike(
     plan: Plan, pool: Spans, members: Sequence[bytes], late: Mapping[bytes, Share]
 ) -> tuple[tuple[Share, ...], Spans]:
-    """Takes the shares of members that all read the same data."""
+    """Takes the shares of members that all read the same data, except those that are `late`."""
     steps_left = plan.steps_in(count(pool))
     sizes = [relative_size(peer) for peer in members if peer not in late]
     even = iter(
@@ -398,7 +398,6 @@ def _take_alike(
     shares: list[Share] = []
     for index, peer in enumerate(members):
         if peer in late:
-            shares.append(late[peer])
             continue
         fair = -(-steps_left // (len(members) - index))
         steps = min(plan.steps, fair)

@@ -39,11 +39,6 @@ class Drawn:
     around: Callable[[int], tuple[list[Any], int]] | None = None
 
 
-def passed(number: int, steps: int) -> Drawn:
-    """Returns the record of a round's step that is another island's turn."""
-    return Drawn(None, StepShape(batches=0, number=number, steps=steps))
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundBegins:
     """A round of the pass `epoch` follows.

@@ -8,7 +8,7 @@ from typing import Any
 
 from atoll.data.loading import Loader, collate_or_default
 from atoll.data.order import order_of
-from atoll.data.shards.source import Shards, sources_of
+from atoll.data.shards.source import sources_of
 
 
 def spare_batches(data: Any, arguments: Mapping[str, Any], epoch: int) -> Iterator[Any]:
@@ -19,7 +19,8 @@ def spare_batches(data: Any, arguments: Mapping[str, Any], epoch: int) -> Iterat
     size, collate = arguments["batch_size"], arguments.get("collate")
     for _ in range(arguments.get("accumulate", 1)):  # The script may change a batch in place.
         if (stream := sources_of(data)) is not None:
-            every = _samples_of(stream[0][0], epoch)
+            shards = stream[0][0]
+            every = (row for number in range(shards.count) for row in shards.open(number, epoch))
             yield from map(collate_or_default(collate), filter(None, [[*islice(every, size)]]))
             continue
         positions, seed = np.arange(min(size, len(data))), arguments.get("seed", 0)
@@ -29,7 +30,3 @@ def spare_batches(data: Any, arguments: Mapping[str, Any], epoch: int) -> Iterat
         batches = [*loader.batches([indices], lambda at: at[:0])]
         loader.close()
         yield from batches
-
-
-def _samples_of(shards: Shards, epoch: int) -> Iterator[Any]:
-    return (sample for number in range(shards.count) for sample in shards.open(number, epoch))
