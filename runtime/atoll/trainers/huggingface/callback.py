@@ -173,7 +173,7 @@ class AtollCallback(TrainerCallback):
                 )
         self._overrides.close()
         self.rounds.end_evaluations()
-        self._epochs.end(kwargs["model"])
+        self._epochs.end()
 
     # --- around the trainer's methods -------------------------------------------------------------
 

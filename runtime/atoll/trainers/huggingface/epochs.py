@@ -100,9 +100,9 @@ class Epochs:
         loop.enter(now.epoch)
         self._show(now)
 
-    def end(self, model: torch.nn.Module) -> None:
+    def end(self) -> None:
         self.trl.reload_engine()
-        self._parts.end(model)
+        self._parts.end()
         self._frame = None
 
     # --- a step -----------------------------------------------------------------------------------

@@ -21,7 +21,6 @@ from atoll.trainers.state.attributes import NAME_IT, is_of_script
 from atoll.trainers.state.kept_state import KeptState, Part, Values, bytes_of
 
 if TYPE_CHECKING:
-    import torch
     from transformers import Trainer, TrainerCallback
 
     from atoll.trainers.loop.job_loop import JobLoop
@@ -171,7 +170,7 @@ class TrainerParts:
     def begin(self) -> None:
         self._former = self._loop.former_bests()
 
-    def end(self, model: torch.nn.Module) -> None:
+    def end(self) -> None:
         """Leaves the job. An island that was away when the best checkpoint was saved gets its
         weights from another."""
         trainer, loop, state = self._trainer, self._loop, self._trainer.state
