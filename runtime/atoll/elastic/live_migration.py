@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from torch import Tensor
-
 from atoll.elastic.exchange import (
+    PostedReceives,
     allocate_states,
     pack_states,
     pending_keys,
@@ -24,16 +23,8 @@ from atoll.elastic.exchange import (
 from atoll.elastic.identity import VShard, Worker
 from atoll.elastic.layout import Layout
 from atoll.elastic.placement import Move
-from atoll.elastic.requests import (
-    Interrupted,
-    Key,
-    OuterViewChanged,
-    Program,
-    Receive,
-    Request,
-    Result,
-)
-from atoll.elastic.routes import Route, for_moves
+from atoll.elastic.requests import Key, Program, Receive, Request, Result, relay
+from atoll.elastic.routes import for_moves
 from atoll.elastic.stage_worker import Shard, StageWorker
 
 
@@ -47,7 +38,7 @@ class LiveMigration:
         self._worker = worker
         self._step = worker.step
         self._routes = for_moves(made)
-        self._arriving: dict[Key, tuple[Route, Tensor]] = {}
+        self._arriving: PostedReceives = {}
         self._waiting: set[Key] = set()
         self.targets: dict[VShard, list[Worker]] = {}
         """The workers that need prepared gradients besides owners and backups."""
@@ -62,19 +53,7 @@ class LiveMigration:
             self._arriving = yield from post_receives(worker.name, label, self._routes, allocate)
             self._waiting = pending_keys(self._arriving)
             yield from post_sends(worker.name, label, self._routes, partial(pack_states, worker))
-        answer: object = None
-        thrown: Interrupted | OuterViewChanged | None = None
-        while True:
-            try:
-                request = program.send(answer) if thrown is None else program.throw(thrown)
-            except StopIteration as stop:
-                result: Result = stop.value
-                return result
-            answer, thrown = None, None
-            try:
-                answer = yield from self._forward(request)
-            except (Interrupted, OuterViewChanged) as change:
-                thrown = change
+        return (yield from relay(program, self._forward))
 
     def _forward(self, request: Request) -> Program[object]:
         """Forwards a request, and repeats a `Receive` that migrating state has answered."""

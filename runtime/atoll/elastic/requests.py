@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
@@ -119,6 +119,25 @@ class WatchOuterView:
 Request = Send | PostReceive | Receive | Gather | EnterOuterView | OuterRequest | WatchOuterView
 Result = TypeVar("Result")
 Program = Generator[Request, Any, Result]
+
+
+def relay(
+    program: Program[Result], forward: Callable[[Request], Program[object]]
+) -> Program[Result]:
+    """Runs a program whose requests `forward` makes for it. Changes of view are thrown into it."""
+    answer: object = None
+    thrown: Interrupted | OuterViewChanged | None = None
+    while True:
+        try:
+            request = program.send(answer) if thrown is None else program.throw(thrown)
+        except StopIteration as stop:
+            result: Result = stop.value
+            return result
+        answer, thrown = None, None
+        try:
+            answer = yield from forward(request)
+        except (Interrupted, OuterViewChanged) as change:
+            thrown = change
 
 
 # ---- serialization -------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from functools import cache, reduce
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -51,6 +51,7 @@ from atoll.elastic.requests import (
     WatchOuterView,
     dump,
     load,
+    relay,
     shard_name,
 )
 from atoll.elastic.routes import Route, group_by_pair
@@ -97,7 +98,7 @@ class OuterRound:
     ) -> None:
         self.settings = settings
         self._worker, self._spec, self._checkpoints = worker, worker.spec, durable
-        self._shards = [shard for shard in self._spec.shards() if self._size(shard)]
+        self._shards = [shard for shard in self._spec.shards() if self._spec.size(shard)]
         self._name = ""
         """This worker's name in the outer job."""
         self._announcements: dict[Worker, Announcement] = {}
@@ -271,7 +272,7 @@ class OuterRound:
                 copies[shard] = torch.cat([each.cpu() for each in state.vectors().values()])
 
         def count(shard: VShard) -> int:
-            return len(self._worker.vectors) * self._size(shard)
+            return len(self._worker.vectors) * self._spec.size(shard)
 
         shards = self._shards
         sends = _to_joiners(participants, shards), _to_backups(participants.joiners, shards)
@@ -329,7 +330,7 @@ class OuterRound:
         """Applies the outer step to all held vshards, and drops the messages that it has used."""
         step = self._worker.step
         for shard, held in self._worker.held.items():
-            if shard in totals or (self._size(shard) and self.settings.begins(step, shard[0])):
+            if shard in totals or (self._spec.size(shard) and self.settings.begins(step, shard[0])):
                 state = _on_host(held)
                 self.settings.update(state, totals.get(shard), len(participants.islands))
                 held.p.copy_(state["p"])
@@ -368,11 +369,8 @@ class OuterRound:
     def _shards_ending(self, step: int) -> list[VShard]:
         return [shard for shard in self._shards if self.settings.ends(step, shard[0])]
 
-    def _size(self, shard: VShard) -> int:
-        return self._spec.elements(shard, shard[0])
-
     def _message_size(self, shard: VShard) -> int:
-        return self.settings.message_size(self._size(shard))
+        return self.settings.message_size(self._spec.size(shard))
 
     def _message_bytes(self, shard: VShard) -> int:
         return self.settings.encoded_bytes(self._message_size(shard))
@@ -455,16 +453,8 @@ def _load(text: bytes) -> Announcement:
 
 def in_outer_job(program: Program[Result]) -> Program[Result]:
     """Runs a program with all its requests in the outer job."""
-    answer: Any = None
-    thrown: OuterViewChanged | None = None
-    while True:
-        try:
-            request: Request = program.send(answer) if thrown is None else program.throw(thrown)
-        except StopIteration as stop:
-            result: Result = stop.value
-            return result
-        answer, thrown = None, None
-        try:
-            answer = yield OuterRequest(request=request)
-        except OuterViewChanged as change:
-            thrown = change
+
+    def forward(request: Request) -> Program[object]:
+        return (yield OuterRequest(request=request))
+
+    return relay(program, forward)
