@@ -8,7 +8,6 @@ Thread: whichever runs the exchange; one at a time.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
@@ -31,6 +30,7 @@ from atoll.training.rounds.exchange import Contribution, Exchange, Exchanged, St
 from atoll.training.rounds.outer_step import OuterStep
 from atoll.training.rounds.outliers.rule import Size, sizes_in
 from atoll.training.rounds.shares import Shares
+from atoll.transport.collectives.handle import Handle, abort_and_wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from atoll.model.flat.passes import DeltaInfo
     from atoll.session.session import Session
     from atoll.training.rounds.state.outer_state import StateBuffer
-    from atoll.transport.collectives.handle import Handle
     from atoll.transport.state.parity import Vote
 
 logger = logging.getLogger(__name__)
@@ -380,9 +379,7 @@ class PairSwap:
         for partner in self.partners:
             for handle in partner.handles:
                 if not handle.done():
-                    handle.abort()
-                    with contextlib.suppress(errors.AtollError):
-                        handle.wait()
+                    abort_and_wait([handle])
 
 
 def _leave_out_outliers(staged: Contribution, received: list[PartnerData]) -> None:
