@@ -85,8 +85,7 @@ class Trainings:
         return Ended(
             conclusion=end,
             failure=failure,
-            is_shown=display.shows_output,
-            lines=(job.payoff, *advice, shortfall, left.line),
+            lines=(job.observer.payoff, *advice, shortfall, left.line),
         )
 
     async def follow(self, request: RunRequest, command: OwnCommand) -> Ended:
@@ -136,7 +135,7 @@ class Trainings:
         root = known_checkpoints.local_root(url or self.checkpoint_folder)
         return replace(
             plan,
-            after=plan.after if self._job is None else self._job.last_event,
+            after=plan.after if self._job is None else self._job.observer.last_event,
             checkpoint_folder=self.checkpoint_folder,
             has_checkpoint_url=url is not None,
             stored=known_checkpoints.newest_rank(root),

@@ -28,6 +28,7 @@ from atoll_launcher.settings import IslandPlan, load_settings
 from atoll_launcher.watch.display import Display
 from atoll_launcher.watch.events import Event
 from atoll_launcher.watch.plain import warn
+from atoll_launcher.watch.traces import traceback_lines
 
 JOB = "bench"
 
@@ -86,7 +87,10 @@ def _measure_standalone(
             raise LauncherError("the islands have ended without a result", exit_codes.WORKER_FAILED)
         if outcome.code not in exit_codes.BY_SIGNAL:
             keep_logs = True  # The error message refers to the logs.
-            explain_failure(outcome, failure, False)
+            if failure is not None:
+                for line in traceback_lines(failure.tail):
+                    print(f"{failure.label} | {line}", file=sys.stderr)
+            explain_failure(outcome, failure)
         return outcome.code, None
     except AtollError as error:
         raise LauncherError(str(error)) from None

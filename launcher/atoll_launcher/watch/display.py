@@ -30,8 +30,6 @@ class Display:
     A subclass overrides the calls that it has a use for.
     """
 
-    shows_output = False
-    """Whether tracebacks stay on the screen, so that they need not be repeated at the end."""
     screen: Outlet | None = None
     """Where an island may print as it does alone."""
 
@@ -56,8 +54,6 @@ class Display:
 
 class PlainDisplay(Display):
     """Prints the events, a long job's rounds by time, and unless `quiet` the islands' lines."""
-
-    shows_output = True
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet

@@ -313,7 +313,6 @@ class Observer:
         self._channels = Channels(identity)
         self._reports: dict[bytes, bytes] = {}
         self._figures: dict[bytes, int] = {}  # the number of each follower's last report
-        self._last_number = after  # of the last event that was passed on
         self._watched = self._route.current  # the source of the last event
         self._is_disconnected = False
         self._is_stopping = False  # If so, the coordinator is expected to go away.
@@ -323,6 +322,8 @@ class Observer:
         self._status_requested_s = -FRESH_S
         self._is_default_job: dict[str, bool] = {}  # by address
         self._verdict_key: tuple[object, ...] = ()  # of the last verdict event
+        self.last_event = after
+        """The number of the last event that was passed on."""
         self.last_status: pb.StatusReply | None = None
         """The leader's last answer, however old."""
         self.departures: dict[str, str] = {}
@@ -385,11 +386,6 @@ class Observer:
         return "" if self.last_status is None else self.last_status.verdict.whole_payoff
 
     @property
-    def last_event(self) -> int:
-        """The number of the last event that was passed on."""
-        return self._last_number
-
-    @property
     def is_answered(self) -> bool:
         """Whether a leader has answered the last request for the status."""
         return self._latest is not None
@@ -397,11 +393,11 @@ class Observer:
     async def catch_up(self) -> None:
         """Waits until the events up to the last status have been passed on, while they flow."""
         wanted = 0 if self._latest is None else self._latest.last_event
-        number, moved_s = self._last_number, time.monotonic()
+        number, moved_s = self.last_event, time.monotonic()
         while number < wanted and self._latest is not None:
             await asyncio.sleep(0.01)
-            if self._last_number != number:
-                number, moved_s = self._last_number, time.monotonic()
+            if self.last_event != number:
+                number, moved_s = self.last_event, time.monotonic()
             elif time.monotonic() - moved_s > CALL_TIMEOUT_S:
                 return
 
@@ -422,7 +418,7 @@ class Observer:
         while True:
             try:
                 watched = self._route.current
-                async for event in self.stub.Watch(pb.WatchRequest(after=self._last_number)):
+                async for event in self.stub.Watch(pb.WatchRequest(after=self.last_event)):
                     self._on_reconnect()
                     self._watched = watched
                     if not self._status_covers(event):
@@ -434,7 +430,7 @@ class Observer:
                         if self._before_event is not None:
                             await self._before_event(converted)
                         self._on_event(converted)
-                    self._last_number = event.number
+                    self.last_event = event.number
             except grpc.aio.AioRpcError as error:
                 self._on_disconnect(error)
             await asyncio.sleep(RETRY_S)

@@ -12,7 +12,6 @@ from atoll_launcher.islands.resuming import stored
 from atoll_launcher.islands.resuming.conclusion import UNFINISHED, Conclusion
 from atoll_launcher.islands.supervision.supervisor_events import Finish
 from atoll_launcher.watch.plain import printable
-from atoll_launcher.watch.traces import traceback_lines
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,13 +20,11 @@ class Ended:
 
     Attributes:
         failure: The exit that made it fail, or from which an island never recovered.
-        is_shown: Whether the islands' output was displayed.
         lines: Whether the islands have paid, how to go on, and what is stored.
     """
 
     conclusion: Conclusion
     failure: Exit | None = None
-    is_shown: bool = True
     lines: tuple[str, ...] = ()
 
     def show(self, outcome: Finish) -> None:
@@ -36,7 +33,7 @@ class Ended:
             stored.show(self.lines)
         is_failure = outcome.code not in (exit_codes.OK, *exit_codes.BY_SIGNAL)
         if is_failure or UNFINISHED in outcome.message:
-            explain_failure(outcome, self.failure, self.is_shown)
+            explain_failure(outcome, self.failure)
         elif not outcome.code and self.failure is not None:
             why = describe_failure(self.failure)
             print(
@@ -46,15 +43,10 @@ class Ended:
             stored.show(self.lines)
 
 
-def explain_failure(verdict: Finish, failure: Exit | None, is_shown: bool) -> None:
-    """Prints to stderr why a job failed: the traceback unless `is_shown`, then the cause."""
-    if failure is None:
-        print(f"atoll: {verdict.message}", file=sys.stderr)
-        return
-    if not is_shown:
-        for line in traceback_lines(failure.tail):
-            print(f"{failure.label} | {line}", file=sys.stderr)
-    print(f"atoll: {verdict.message}; {describe_failure(failure)}", file=sys.stderr)
+def explain_failure(verdict: Finish, failure: Exit | None) -> None:
+    """Prints to stderr why a job failed."""
+    cause = "" if failure is None else f"; {describe_failure(failure)}"
+    print(f"atoll: {verdict.message}{cause}", file=sys.stderr)
 
 
 def describe_failure(failure: Exit) -> str:

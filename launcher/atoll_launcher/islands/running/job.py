@@ -95,7 +95,7 @@ class Job:
             saves=saves,
             announcer=announcer,
         )
-        self._observer = news.observer
+        self.observer = news.observer
         self._exits: ExitReports = ExitReports(
             plan,
             feed,
@@ -106,7 +106,7 @@ class Job:
             announcer=announcer,
             nodes=nodes,
         )
-        self._logs = self._log_service(self._observer)
+        self._logs = self._log_service(self.observer)
         self.ending = Ending(
             plan, supervisor.islands, news=news, history=history, stopping=stopping, saves=saves
         )
@@ -121,14 +121,6 @@ class Job:
         """The number of the last training that the islands have come to."""
         return max(self._saves.newest.training, self._plan.trainings_before + 1)
 
-    @property
-    def payoff(self) -> str:
-        return self._observer.payoff
-
-    @property
-    def last_event(self) -> int:
-        return self._observer.last_event
-
     async def run(
         self, refusal: Callable[[], Awaitable[str]] | None = None
     ) -> tuple[sv.Finish, Exit | None]:
@@ -141,7 +133,7 @@ class Job:
         self._stopping.handle_signals()
         self._announcer.show_start()
         self._loop.set_exception_handler(self._on_loop_exception)
-        observing = asyncio.ensure_future(self._observer.run())
+        observing = asyncio.ensure_future(self.observer.run())
         helpers = [asyncio.ensure_future(self._logs.run())]
         helpers += [asyncio.ensure_future(self._stop_at(refusal))] if refusal else []
         self._saves.follow(
@@ -169,7 +161,7 @@ class Job:
                 task.cancel()
             tasks = (observing, *helpers, *self._background, *self._exits.tasks)
             await asyncio.gather(*tasks, return_exceptions=True)
-            await self._observer.close()
+            await self.observer.close()
             await self._processes.close()
             self._saves.close()
             self.voice.close()
@@ -187,7 +179,7 @@ class Job:
 
     async def stand_by(self) -> None:
         """After `run`, keeps telling the coordinator that the command goes on. It never returns."""
-        plan, after = self._plan, self.last_event
+        plan, after = self._plan, self.observer.last_event
         observer = Observer(
             plan.address, lambda _: None, lambda _: None, None, after, plan.identity
         )
@@ -212,7 +204,7 @@ class Job:
                 if not self._plan.hosts:
                     self._announcer.note(f"stopping: {action.message}")
                 else:  # The coordinator announces the stop to all islands and launchers.
-                    task = asyncio.ensure_future(self._observer.stop_job(action.message))
+                    task = asyncio.ensure_future(self.observer.stop_job(action.message))
                     self._background.add(task)
             case sv.Terminate() | sv.Kill() if self._processes.withdraw(
                 self._stopping.reason or "stopped"
