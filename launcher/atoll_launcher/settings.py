@@ -35,7 +35,7 @@ from atoll.system.config import (
     variables,
 )
 from atoll_launcher.inside.request import parse_method, parse_options
-from atoll_launcher.machine.accelerator_shares import IslandAccelerators
+from atoll_launcher.machine.accelerators import Accelerators
 from atoll_launcher.machine.own_address import address_towards
 from atoll_launcher.machine.spot import parse_spot
 from atoll_launcher.sinks.targets import parse_track, webhook_of
@@ -298,7 +298,7 @@ class IslandPlan:
     """The value of OMP_NUM_THREADS. None keeps the launcher's value."""
     shards: int | None = None
     """The number of local processes. None means one process without shard variables."""
-    accelerators: IslandAccelerators | None = None
+    accelerators: Accelerators | None = None
     """With None the island sees the launcher's accelerators."""
     nodes: int = 1
     node: int = 0

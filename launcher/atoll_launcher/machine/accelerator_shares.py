@@ -10,28 +10,12 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from atoll.control.monitoring.phrases import plural
-from atoll_launcher.machine.accelerators import Accelerator, accelerators
+from atoll_launcher.machine.accelerators import Accelerator, Accelerators, accelerators
 
 MAX_USERS = 64
 """Islands beyond this number share an accelerator without a reservation."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IslandAccelerators:
-    """The accelerators of one island, which it keeps across restarts."""
-
-    variable: str
-    seen: tuple[Accelerator, ...]
-
-    def environment(self, local_rank: int) -> dict[str, str]:
-        """Returns the variable that exposes them to a process, which picks one by LOCAL_RANK."""
-        seen = self.seen
-        if seen[0].is_mig:  # A process sees only the first MIG device in the list.
-            seen = (seen[local_rank % len(seen)],)
-        return {self.variable: ",".join(device.id for device in seen)}
 
 
 class AcceleratorShares:
@@ -55,7 +39,7 @@ class AcceleratorShares:
         sees_spare: bool = False,
     ) -> None:
         self._reservations: list[socket.socket] = []
-        self.by_island: tuple[IslandAccelerators, ...] = ()
+        self.by_island: tuple[Accelerators, ...] = ()
         self.note = ""
         if each == 0:
             return
@@ -69,7 +53,7 @@ class AcceleratorShares:
         part = len(spare) // islands
         taken = [own + spare[at * part : (at + 1) * part] for at, own in enumerate(taken)]
         self.by_island = tuple(
-            IslandAccelerators(variable=available.variable, seen=seen) for seen in taken
+            Accelerators(variable=available.variable, seen=seen) for seen in taken
         )
         self.note = _shortage_warning(len(available.seen), free, each, islands, processes)
 

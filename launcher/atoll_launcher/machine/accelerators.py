@@ -47,6 +47,13 @@ class Accelerators:
     variable: str
     seen: tuple[Accelerator, ...]
 
+    def environment(self, local_rank: int) -> dict[str, str]:
+        """Returns the variable that exposes them to a process, which picks one by LOCAL_RANK."""
+        seen = self.seen
+        if seen[0].is_mig:  # A process sees only the first MIG device in the list.
+            seen = (seen[local_rank % len(seen)],)
+        return {self.variable: ",".join(device.id for device in seen)}
+
 
 def accelerators(env: Mapping[str, str]) -> Accelerators:
     """Returns the accelerators of this machine that the user has not excluded."""

@@ -24,7 +24,7 @@ from atoll_launcher.islands.starting.job_plan import JobPlan
 from atoll_launcher.islands.supervision import supervisor_events as sv
 from atoll_launcher.islands.supervision.supervisor import Supervisor
 from atoll_launcher.islands.supervision.supervisor_driver import SupervisorDriver
-from atoll_launcher.machine.accelerator_shares import IslandAccelerators
+from atoll_launcher.machine.accelerators import Accelerators
 from atoll_launcher.machine.ports import free_port
 from atoll_launcher.settings import IslandPlan, island_environment
 from atoll_launcher.watch.events import Event, Kind
@@ -40,7 +40,7 @@ _EXIT_S = 1.0
 
 
 def add_workers(
-    islands: Sequence[IslandPlan], count: int, shares: Sequence[IslandAccelerators], threads: int
+    islands: Sequence[IslandPlan], count: int, shares: Sequence[Accelerators], threads: int
 ) -> list[IslandPlan]:
     """Gives each island `count` workers, and these the accelerators."""
     accelerators = iter(shares)
