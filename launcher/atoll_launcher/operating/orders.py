@@ -11,7 +11,6 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from atoll.control.membership.steering import Orders, SteeringNews
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.trust.identity import Identity
 from atoll_launcher import exit_codes
@@ -55,17 +54,8 @@ def stop(address: str, why: str, identity: Identity | None) -> None:
     _ask(address, identity, "Stop", pb.StopRequest(message=why))
 
 
-def steer(address: str, identity: Identity | None, **fields: Any) -> tuple[Orders, SteeringNews]:
-    """Sends a `SteerRequest` with these fields, and returns the job's orders and its course.
-
-    Raises ConfirmationRequired or LauncherError, as `kill` does.
-    """
-    reply = steer_reply(address, identity, **fields)
-    return Orders.from_json(reply.orders), SteeringNews.from_json(reply.news)
-
-
-def steer_reply(address: str, identity: Identity | None, **fields: Any) -> pb.SteerReply:
-    """Does the same as `steer`, and returns the whole reply."""
+def steer(address: str, identity: Identity | None, **fields: Any) -> pb.SteerReply:
+    """Sends a `SteerRequest` with these fields. Raises the same as `kill`."""
     reply: pb.SteerReply = _ask(address, identity, "Steer", pb.SteerRequest(**fields))
     return reply
 

@@ -142,7 +142,7 @@ def send_order(
     user = str(os.getuid())
     with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
         user = getpass.getuser()
-    return orders.steer(
+    reply = orders.steer(
         *locate_job(address, tls),
         kind=kind,
         values=json.dumps(values or {}),
@@ -150,13 +150,14 @@ def send_order(
         why=why.encode(errors="replace").decode(),
         anyway=anyway,
         island=island,
-    )[0]
+    )
+    return Orders.from_json(reply.orders)
 
 
 def _list(address: str | None, tls: Path | None) -> None:
     from atoll_launcher.operating import orders
 
-    reply = orders.steer_reply(*locate_job(address, tls))
+    reply = orders.steer(*locate_job(address, tls))
     given, news = Orders.from_json(reply.orders), SteeringNews.from_json(reply.news)
     print(*(f"{name}={value}" for name, value in news.settings.items()))
     for site, rate in sorted(reply.max_rates.items()):

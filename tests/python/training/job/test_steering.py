@@ -9,7 +9,7 @@ import torch
 from churn import STEPS, Job, method, run_job
 
 import atoll
-from atoll.control.membership.steering import PAUSED
+from atoll.control.membership.steering import PAUSED, Orders
 from atoll.errors import MisuseError
 from atoll_launcher.exit_codes import LauncherError
 from atoll_launcher.operating import orders
@@ -31,7 +31,8 @@ def address_of(job):
 
 
 def order(job, kind, **values):
-    return orders.steer(address_of(job), None, kind=kind, values=json.dumps(values), author="ann")
+    reply = orders.steer(address_of(job), None, kind=kind, values=json.dumps(values), author="ann")
+    return Orders.from_json(reply.orders)
 
 
 def pause_soon(job, island, round_, step):
@@ -150,7 +151,7 @@ def test_bad_orders_change_nothing_and_a_paused_job_can_be_left_and_stopped():
             kind, *rest = words.split()
             with pytest.raises(LauncherError, match=message):
                 order(job, kind, **parse_words(rest)[1])
-        assert len(order(job, "")[0].orders) == 1
+        assert len(order(job, "").orders) == 1
         orders.drain(address_of(job), "b", "", None)
         until(lambda: not job.islands[1].thread.is_alive(), "b to leave")
         assert job.islands[1].error is None
