@@ -11,7 +11,7 @@ import logging
 import os
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -319,7 +319,6 @@ class IslandCheckpoints:
                 restored.url_in(shared.root.url),
                 is_news=shared.number == 0,  # One event per island is enough.
             )
-            assert place.own is not None  # set by `Site`
             try:
                 saved.beginning = place.own.beginning(restored.name, self._mates_in_view())
             except OSError as error:
@@ -425,10 +424,7 @@ class IslandCheckpoints:
     ) -> str:
         """Reads the own state `name`, and calls `adopt` if all of the island's processes could.
         Returns the problem, or ""."""
-        peer = self._membership().peer.hex()
-        problem = own.restore(
-            replace(point, heirs={peer: name}), peer, saved.restoring_own, saved.relayout_own
-        )
+        problem = own.restore(point, name, saved.restoring_own, saved.relayout_own)
         if any(self._gatherer.gather(lambda: problem)):
             return problem or "another of its processes cannot read it"
         try:
@@ -446,7 +442,6 @@ class IslandCheckpoints:
         mates = self._mates_in_view()
         claimed = {mate: beginning.heirs[mate] for mate, _ in mates if mate in beginning.heirs}
         for place in self._site.places:
-            assert place.own is not None  # set by `Site`
             try:
                 stored = place.own.islands_of(beginning.round, beginning.stamp)
             except OSError as error:
@@ -604,7 +599,7 @@ class IslandCheckpoints:
             committed.snapshot = saved.snapshot()
             requests.append(committed.request(place.shared, committed.snapshot))
         committed.own = None if committed.is_own_taken else saved.own_snapshot()
-        if committed.own is not None and place.own is not None:
+        if committed.own is not None:
             committed.is_own_taken = True
             requests.append(committed.request(place.own, committed.own))
         elif not committed.is_own_taken and self._held.own is not None:

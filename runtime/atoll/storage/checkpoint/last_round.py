@@ -39,7 +39,7 @@ class Place:
 
     shared: PartStore
     checkpointer: Checkpointer
-    own: OwnStore | None = None
+    own: OwnStore
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -229,7 +229,7 @@ class LastRound:
         return committed.snapshot
 
     def _write_own(self, committed: Committed, place: Place) -> None:
-        if committed.own is not None and place.own is not None:
+        if committed.own is not None:
             place.checkpointer.write(committed.request(place.own, committed.own))
 
 

@@ -8,7 +8,6 @@ Reading runs on the user's thread, writing on the checkpoint thread.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -29,8 +28,6 @@ from atoll.storage.checkpoint.write import Origin, Snapshot, WrittenPart, write
 
 if TYPE_CHECKING:
     import torch
-
-logger = logging.getLogger(__name__)
 
 OwnRelayout = Callable[[Sequence[StoredPart], Sequence[StoredPart]], None]
 """Reads an own state of another layout, given its parts and those of the shared state."""
@@ -103,16 +100,14 @@ class OwnStore:
     def completes_checkpoint(self, written: WrittenPart) -> bool:
         return False
 
-    def retire(self, written: WrittenPart, keep: int) -> list[str]:
-        """Deletes own parts whose shared checkpoint is gone; returns the names."""
+    def retire(self, written: WrittenPart, keep: int) -> None:
+        """Deletes own parts whose shared checkpoint is gone."""
         problem = problem_with(self._shared.progress.of(self._storage), written)
         if problem is not None:
             raise OSError(problem)
         names, shared = self._storage.names(), self._shared.storage.names()
-        obsolete = obsolete_own_parts(names, shared=shared, keep=keep)
-        delete(self._storage, obsolete)
+        delete(self._storage, obsolete_own_parts(names, shared=shared, keep=keep))
         self._storage.clean()
-        return obsolete
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -138,20 +133,13 @@ class OwnStore:
         }
 
     def restore(
-        self,
-        beginning: ResumePoint,
-        peer: str,
-        begin: MakeTargets,
-        relayout: OwnRelayout | None = None,
+        self, beginning: ResumePoint, name: str, begin: MakeTargets, relayout: OwnRelayout | None
     ) -> str:
-        """Loads the own state assigned to `peer` into the tensors that `begin` returns, or through
-        `relayout` if it has another layout.
+        """Loads the own state `name` into the tensors that `begin` returns, or through `relayout`
+        if it has another layout.
 
-        Returns a description of the problem, or "" on success or if no state is assigned.
+        Returns a description of the problem, or "" on success.
         """
-        name = beginning.heirs.get(peer)
-        if name is None:
-            return ""
         try:
             count = self.islands_of(beginning.round, beginning.stamp).get(name, self._count)
             with contextlib.suppress(OtherLayout):

@@ -133,9 +133,7 @@ def none_whole(url: str, count: int, problem: str) -> CheckpointError:
     )
 
 
-def load(
-    storage: Storage, entry: PartEntry, begin: Callable[[dict[str, Any]], Targets]
-) -> Manifest:
+def load(storage: Storage, entry: PartEntry, begin: Callable[[dict[str, Any]], Targets]) -> None:
     """Loads all of a part's tensors into the targets that `begin` returns. Raises Damaged."""
     if entry.manifest is None:
         raise Damaged(entry.problem)
@@ -146,7 +144,6 @@ def load(
     )
     if missing:
         raise Damaged(f"{min(missing)[1]} is in none of its files")
-    return entry.manifest
 
 
 def load_some(storage: Storage, entry: PartEntry, targets: Targets) -> set[tuple[str, str]]:

@@ -12,6 +12,7 @@ import torch
 from atoll.storage.checkpoint import last_round, marks
 from atoll.storage.checkpoint.checkpointer import Checkpointer
 from atoll.storage.checkpoint.last_round import Committed, LastRound, Place
+from atoll.storage.checkpoint.own_store import OwnStore
 from atoll.storage.checkpoint.part_store import PartStore
 from atoll.storage.checkpoint.remote import RemoteDraft
 from atoll.storage.checkpoint.write import Snapshot
@@ -61,7 +62,10 @@ def store(monkeypatch):
             epoch=1,
             lineage="a",
             places=[
-                Place(shared=at, checkpointer=Checkpointer(ORIGIN, **options)) for at in stores
+                Place(
+                    shared=at, own=OwnStore(at, "a"), checkpointer=Checkpointer(ORIGIN, **options)
+                )
+                for at in stores
             ],
             member=marks.Member(0, "a"),
             snapshot=Snapshot(
