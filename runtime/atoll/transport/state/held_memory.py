@@ -81,10 +81,6 @@ class HeldMemory:
             os.ftruncate(file, 0)  # free the memory of a different model
         os.ftruncate(file, max([_REGIONS_OFFSET, *map(self._end_of, self.regions)]))
 
-    def release(self) -> None:
-        """Unlocks the file for another process. This process's tensors stay mapped."""
-        fcntl.flock(self._file, fcntl.LOCK_UN)
-
     def tensor(self, region: int) -> torch.Tensor:
         """Maps a region and returns it as a tensor, [n] uint8."""
         entry = self.regions[region]

@@ -1,5 +1,6 @@
 """A state that an accelerator computes has its home in the memory that outlives the process."""
 
+import fcntl
 import queue
 import threading
 
@@ -74,7 +75,7 @@ def test_a_restarted_process_inherits_the_last_complete_version(bus, tmp_path):
     engine.next(2)
     bus.clear()
     step(state, engine, 2)
-    state._memory.release()
+    fcntl.flock(state._memory._file, fcntl.LOCK_UN)  # as at the end of its process
     successor = state_in(tmp_path / "held")
     successor.adopt_inherited()
     assert successor.current[0].theta.tolist() == [1, 1]

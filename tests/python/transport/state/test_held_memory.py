@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from pathlib import Path
 
@@ -19,6 +20,11 @@ def open_memory(path: Path, of: str = "a") -> HeldMemory:
     return memory
 
 
+def unlock(memory: HeldMemory) -> None:
+    """Does what the end of its process would."""
+    fcntl.flock(memory._file, fcntl.LOCK_UN)
+
+
 def test_the_next_process_finds_the_current_regions(tmp_path):
     path = tmp_path / "held"
     first = open_memory(path)
@@ -29,7 +35,7 @@ def test_the_next_process_finds_the_current_regions(tmp_path):
     first.describe([CurrentRegion(region=0, digest="x"), CurrentRegion(region=1, digest="y")])
     first.describe([CurrentRegion(region=2, digest="z"), CurrentRegion(region=1, digest="y")])
     assert open_held(path, "a", SIZES, pinned=False) is None  # the file is locked
-    first.release()
+    unlock(first)
     first.add(0)  # no header lists this region
     second = open_memory(path)
     assert [one.region for one in second.current] == [2, 1]
@@ -47,7 +53,7 @@ def test_the_file_of_another_model_is_emptied(tmp_path):
             CurrentRegion(region=first.add(1), digest=""),
         ]
     )
-    first.release()
+    unlock(first)
     other = open_memory(tmp_path / "held", "b")
     assert (other.current, other.regions) == ([], [])
 
@@ -63,7 +69,7 @@ def test_a_torn_header_falls_back_to_the_older_one(tmp_path):
         [CurrentRegion(region=regions[2], digest="new"), CurrentRegion(region=1, digest="")]
     )
     os.pwrite(first._file, b"x", 40)  # the second header is at offset 0
-    first.release()
+    unlock(first)
     assert open_memory(tmp_path / "held").current[0].digest == "old"
 
 
@@ -89,7 +95,7 @@ def test_an_outer_state_survives_a_restart(tmp_path):
     half = first.acquire(0)
     half.theta.fill_(99)  # killed while computing the next state
     assert first._memory is not None
-    first._memory.release()
+    unlock(first._memory)
     second = state(tmp_path / "held")
     assert [float(slot.theta.sum()) for slot in second.current] == [0.0, 0.0]
     second.adopt_inherited()
@@ -107,7 +113,7 @@ def test_a_failure_to_pin_falls_back_to_ordinary_memory(tmp_path, monkeypatch, c
     first = state(tmp_path / "held")
     first.manifest(1, {})
     assert first._memory is not None
-    first._memory.release()
+    unlock(first._memory)
 
     def refuse(self, region):
         raise RuntimeError("cudaErrorInvalidValue")
