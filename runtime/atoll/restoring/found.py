@@ -145,7 +145,7 @@ class FoundObjects:
         """Call it once the optimizers have the job's learning rates."""
         while self._moved:
             schedule, count = self._moved.popitem()
-            if not schedules.jump_to(schedule, int(min(count, schedules.last_count_of(schedule)))):
+            if not schedules.jump_within(schedule, count):
                 schedules.step_to(schedule, count)
 
     def _keyed(self) -> Iterator[tuple[str, _Object]]:

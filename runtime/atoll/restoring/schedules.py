@@ -175,6 +175,11 @@ def jump_to(schedule: Any, count: int) -> bool:
     return True
 
 
+def jump_within(schedule: Any, count: int) -> bool:
+    """Works like `jump_to`, but goes no further than the schedule's end."""
+    return jump_to(schedule, int(min(count, last_count_of(schedule))))
+
+
 def rates_at(schedule: Any, count: int) -> list[float] | None:
     """Returns None for a subclass or a function that may add the job's steps to its own count."""
     part, count = _part_at(schedule, count)

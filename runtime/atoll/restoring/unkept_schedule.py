@@ -14,14 +14,7 @@ from typing import Any
 
 import torch
 
-from atoll.restoring.schedules import (
-    count_of,
-    jump_to,
-    last_count_of,
-    rates_at,
-    schedules_of,
-    step_to,
-)
+from atoll.restoring.schedules import count_of, jump_within, rates_at, schedules_of, step_to
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +57,7 @@ class UnkeptSchedule:
         arrives at those by counting the job's steps, already the first step has the right ones."""
         while self._interrupted:
             schedule = self._interrupted.pop()
-            if not jump_to(schedule, int(min(steps_of_job, last_count_of(schedule)))):
+            if not jump_within(schedule, steps_of_job):
                 step_to(schedule, steps_of_job)
         self.after_step(steps_of_job)
         if self._is_done or list(self._counts.values()) != [0]:
@@ -87,9 +80,7 @@ class UnkeptSchedule:
 
     def _move(self, schedule: Any) -> bool:
         """Adds the missed steps to the schedule. Returns False if its rates there are unknown."""
-        return jump_to(
-            schedule, int(min(count_of(schedule) + self._missed, last_count_of(schedule)))
-        )
+        return jump_within(schedule, count_of(schedule) + self._missed)
 
     def _finish(self, schedule: object, outcome: str) -> None:
         self._is_done = True

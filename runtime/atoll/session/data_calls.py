@@ -53,7 +53,6 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from atoll.data.sources.loops import LoopSource
-    from atoll.restoring.draws import Draws
     from atoll.restoring.script_loops import ScriptLoops
     from atoll.session.comeback import Comeback
     from atoll.session.progress import AttachedMethod, Progress

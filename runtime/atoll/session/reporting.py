@@ -14,7 +14,7 @@ from typing import Any
 from atoll.control.membership.messages import MAX_NOTICE, Report
 from atoll.control.membership.usage import SPENT_FIELDS
 from atoll.errors import MisuseError
-from atoll.system.config import nearest
+from atoll.system.config import did_you_mean
 
 _LASTING = (
     *("metrics_port", "regrouping", "tokens", "refused"),
@@ -58,8 +58,7 @@ class Reporter:
             unknown = next((name for name in fields if name not in known), None)
             if unknown is None:
                 raise
-            suggestion = nearest(unknown, known)
-            hint = f", did you mean '{suggestion}'?" if suggestion else ""
+            hint = did_you_mean(unknown, known)
             raise MisuseError(f"a report has no field '{unknown}'{hint}") from None
 
     def begin_anew(self) -> None:
