@@ -25,7 +25,7 @@ import ssl
 import tempfile
 import time
 import weakref
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
@@ -85,7 +85,7 @@ class Caller:
 class Gate:
     """The TLS proxy. Call `start` and `close` once each.
 
-    `refused` counts refusals by reason: silent, plaintext, old_tls, no_certificate, authority,
+    `on_refused` gets each refusal's reason: silent, plaintext, old_tls, no_certificate, authority,
     expired, job, name, revoked, overload, timeout or tls.
 
     With `strangers`, callers without a certificate are admitted so that they can enroll. The
@@ -101,7 +101,6 @@ class Gate:
     on_admitted: Callable[[Caller], None] = lambda caller: None
 
     def __post_init__(self) -> None:
-        self.refused: Counter[str] = Counter()
         self.relay: Callable[[], tuple[str, int] | None] = lambda: None
         """Returns where the host's relay listens, while it does."""
         self._lines: dict[str, Pace] = defaultdict(Pace.of_lines)
@@ -294,7 +293,6 @@ class Gate:
             self._callers.pop(name, None)
 
     def _refuse(self, reason: str, message: str = "") -> None:
-        self.refused[reason] += 1
         self.on_refused(reason)
         if self._lines[reason].admits(time.monotonic()):  # Scanners and retries never end.
             logger.info("refused a connection: %s%s", reason, f" ({message})" if message else "")

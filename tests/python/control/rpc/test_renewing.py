@@ -181,7 +181,9 @@ def test_a_revocation_voids_renewals_even_from_a_clock_that_was_ahead(certs):
         for identity in (palm, renewed):
             with pytest.raises((RequestRefused, ConnectionError)):
                 asyncio.run(sign(identity, new_request("palm")[1]))
-        assert running.server._access.gate.refused["revoked"] >= 2
+        name = "atoll_coordinator_refused_callers_total"
+        labels = {"job": "reef", "reason": "revoked"}
+        assert running.server.metrics.registry.get_sample_value(name, labels) >= 2
 
 
 def test_without_an_authority_the_verdict_warns_until_the_files_are_replaced(certs):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -54,7 +55,14 @@ class GatedServer:
 
     def __init__(self, strangers: bool, issued: datetime) -> None:
         own = identity("here", Role.COORDINATOR, now=issued)
-        self.gate = Gate(own, job=JOB, strangers=strangers, is_revoked=self._is_revoked)
+        self.refused: Counter[str] = Counter()
+        self.gate = Gate(
+            own,
+            job=JOB,
+            strangers=strangers,
+            is_revoked=self._is_revoked,
+            on_refused=lambda reason: self.refused.update([reason]),
+        )
         self.port = 0
         self.revoked: set[str] = set()
 
@@ -72,7 +80,7 @@ class GatedServer:
 
     async def wait_for_refusal(self, reason: str) -> None:
         async with asyncio.timeout(10):
-            while not self.gate.refused[reason]:
+            while not self.refused[reason]:
                 await asyncio.sleep(0.01)
 
 
@@ -176,7 +184,7 @@ async def test_handshake_failures_are_counted_by_reason():
         _, writer = await asyncio.open_connection("127.0.0.1", gated.port)
         writer.close()
         await gated.wait_for_refusal("silent")
-        assert set(gated.gate.refused) == {"no_certificate", "authority", "silent"}
+        assert set(gated.refused) == {"no_certificate", "authority", "silent"}
 
 
 @pytest.mark.parametrize(
@@ -358,6 +366,6 @@ async def test_idle_connections_do_not_keep_members_out(monkeypatch, first_bytes
         async with asyncio.timeout(10):
             closed = (reader.read() for reader, _ in idle[:MAX_UNAUTHENTICATED])
             await asyncio.gather(*closed, return_exceptions=True)
-        assert set(gated.gate.refused) == {"overload"}
+        assert set(gated.refused) == {"overload"}
         for _, writer in idle:
             writer.close()
