@@ -31,7 +31,8 @@ class Pulse:
         until_s = now_s + _VALID_HEARTBEATS * state.options.heartbeat_s
         if heartbeat.steps != peer.steps:
             self._trains_until_s = until_s
-        peer.stepped(heartbeat.steps, now_s)
+            peer.steps = heartbeat.steps
+            peer.progressed(now_s)
         peer.work, peer.waiting = heartbeat.work, heartbeat.waiting
         if peer.work or peer.waiting:
             peer.progressed(now_s)

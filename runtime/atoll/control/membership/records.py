@@ -81,12 +81,6 @@ class Peer:
         hosts = frozenset(at.host for at in self.info.endpoints)
         return self.info.island, self.info.shard, hosts, self.own_cap_bytes_per_s
 
-    def stepped(self, steps: int, now_s: float) -> None:
-        """Records the program's count of optimizer steps."""
-        if steps != self.steps:
-            self.steps = steps
-            self.progressed(now_s)
-
     def progressed(self, now_s: float) -> None:
         """Records that the program has taken a step or ended a round."""
         if self.stepped_s is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from statistics import median_low
 
 from atoll.control.membership.messages import LinkFigures, PeerId
@@ -64,7 +64,8 @@ def encode(members: Sequence[PeerId], figures: Figures) -> bytes:
     """
     if not 2 <= len(members) <= MAX_MEMBERS:
         return b""
-    known = [figures[pair] for pair in _pairs(members) if pair in figures]
+    pairs = list(itertools.permutations(members, 2))
+    known = [figures[pair] for pair in pairs if pair in figures]
     if not known:
         return b""
     typical = LinkFigures(
@@ -73,7 +74,7 @@ def encode(members: Sequence[PeerId], figures: Figures) -> bytes:
     )
     links = {
         (one, other): figures.get((one, other), figures.get((other, one), typical))
-        for one, other in _pairs(members)
+        for one, other in pairs
     }
     smooth = _smooth_rates([link.rate_bytes_per_s for link in links.values()])
     rates = {pair: _units(rate, RATE_UNIT) for pair, rate in zip(links, smooth, strict=True)}
@@ -140,10 +141,6 @@ def differs_significantly(old: bytes, new: bytes) -> bool:
         elif high > RTT_CHANGE * low and (high - low) * RTT_UNIT > RTT_FLOOR_S:
             return True
     return False
-
-
-def _pairs(members: Sequence[PeerId]) -> Iterable[tuple[PeerId, PeerId]]:
-    return ((one, other) for one in members for other in members if one != other)
 
 
 def _units(value: float, unit: float) -> int:

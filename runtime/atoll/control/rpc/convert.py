@@ -142,7 +142,7 @@ def peer_message_to_pb(message: m.PeerMessage) -> pb.PeerMessage:
         case SteeringNews():
             return pb.PeerMessage(steering=message.to_json())
         case m.Report():
-            return pb.PeerMessage(report=fields.pb_report(message))
+            return pb.PeerMessage(report=encode(pb.Report, message))
         case m.Links(number=number, figures=figures):
             links = [encode(pb.LinkFigures, figures[p], peer_id=p) for p in sorted(figures)]
             return pb.PeerMessage(links=pb.Links(number=number, figures=links))

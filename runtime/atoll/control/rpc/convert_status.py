@@ -5,8 +5,6 @@ Thread: any; pure functions.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from atoll.control.membership import events
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.rpc import fields
@@ -20,7 +18,7 @@ def status_to_pb(status: events.JobStatus, *, uptime_s: float, now_s: float) -> 
             pb.PeerStatus,
             peer,
             info=fields.pb_info(peer.info),
-            report=peer.report and fields.pb_report(replace(peer.report, exchanges_s=())),
+            report=peer.report and fields.encode(pb.Report, peer.report, exchanges_s=()),
         )
         for peer in status.peers
     ]

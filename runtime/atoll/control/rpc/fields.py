@@ -214,11 +214,6 @@ def report(value: Any) -> m.Report:
     )
 
 
-def pb_report(report: m.Report) -> pb.Report:
-    """Encodes a peer's report."""
-    return encode(pb.Report, report)
-
-
 def heartbeat(value: pb.Heartbeat) -> m.Heartbeat:
     return decode(m.Heartbeat, value, work=label(value.work))
 
