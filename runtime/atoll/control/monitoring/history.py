@@ -66,8 +66,8 @@ class History:
             for unix_s, round_, loss, tokens_per_s, islands, validation, *reward in saved
         )
 
-    def observe(self, status: JobStatus, unix_s: float) -> Point | None:
-        """Records a status. Returns the new point if a round has ended, else None.
+    def observe(self, status: JobStatus, unix_s: float) -> None:
+        """Records a status. Adds a point if a round has ended.
 
         Throughput counts the tokens reported since the newest point that is at least WINDOW_S old.
         """
@@ -82,7 +82,7 @@ class History:
         if status.round == last or not status.round:
             if not self._token_samples:
                 self._token_samples.append((unix_s, self._total_tokens))
-            return None
+            return
         while len(self._token_samples) > 1 and self._token_samples[1][0] <= unix_s - WINDOW_S:
             self._token_samples.popleft()
         since_s, before = self._token_samples[0] if self._token_samples else (unix_s, 0)
@@ -104,7 +104,6 @@ class History:
             else (p for p in self.points if p.round < status.round)
         )
         self.points = thin_out((*kept, point))
-        return point
 
 
 def _float_or_nan(value: float | None) -> float:

@@ -62,7 +62,7 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
     if facts.stage is not Stage.TRAINING or not members or facts.is_cut_off:
         return
     idle_s = facts.now_s - facts.moved_s
-    late = [island for island in members if island.state != "exchanging"]
+    late = [island.name for island in members if island.state != "exchanging"]
     hanging = hanging_members(facts)
     working = [island for island in members if island.work]
     all_hang = len(hanging) == len(members) > 1
@@ -90,7 +90,7 @@ def stalled(facts: JobFacts) -> Iterator[Finding]:
             level=Level.WARNING,
             text=f"No round for {span(idle_s)}{usual}: {join_names(late)} {train}",
             since_s=facts.moved_s,
-            advice=f"atoll logs {JOB}{quote(late[0].name)}",
+            advice=f"atoll logs {JOB}{quote(late[0])}",
         )
     else:
         yield Finding(
@@ -112,9 +112,8 @@ def _blocked_finding(facts: JobFacts, idle_s: float, hanging: Sequence[IslandFac
         advice = f"atoll logs {JOB}"
     else:
         whose = "its script has" if len(hanging) == 1 else "their scripts have"
-        text += (
-            f"waits for {join_names(hanging)} ({whose} not taken a step since {time_tag(since_s)})"
-        )
+        names = join_names([island.name for island in hanging])
+        text += f"waits for {names} ({whose} not taken a step since {time_tag(since_s)})"
         advice = f"atoll restart {JOB}{quote(hanging[0].name)}"
     return Finding(
         kind="still",
@@ -171,8 +170,8 @@ def away(facts: JobFacts) -> Iterator[Finding]:
         )
     else:
         text = (
-            f"The coordinator has not heard {join_names(absent)} since {time_tag(since_s)}, and no "
-            "island can join meanwhile"
+            f"The coordinator has not heard {join_names([one.name for one in absent])} since "
+            f"{time_tag(since_s)}, and no island can join meanwhile"
         )
     yield Finding(
         kind="still" if facts.is_cut_off else "away",

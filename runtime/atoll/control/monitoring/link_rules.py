@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from atoll.control.membership.events import JobStatus, Unlinked
 from atoll.control.membership.messages import HOST_RELAY, HOST_RELAY_NAME, PeerInfo
@@ -125,6 +125,3 @@ def unlinked(facts: JobFacts) -> Iterator[Finding]:
             advice=advice,
             island=next((name for name in (other, one) if name not in members), other),
         )
-
-
-RULES: tuple[Callable[[JobFacts], Iterator[Finding]], ...] = (unlinked,)

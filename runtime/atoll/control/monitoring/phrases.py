@@ -10,7 +10,6 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Protocol
 
 from atoll.system.durations import span as span
 
@@ -22,13 +21,6 @@ ADDRESS = "{address}"
 """In advice this always becomes HOST:PORT."""
 MAX_NAMES = 3
 """A text names at most this many islands."""
-
-
-class Named(Protocol):
-    """Matches any object with a name."""
-
-    @property
-    def name(self) -> str: ...
 
 
 def short_span(seconds: float) -> str:
@@ -47,9 +39,8 @@ def plural(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def join_names(islands: Sequence[Named] | Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Joins names: "a", "a and b", "a, b, c and 4 more"."""
-    names = [island if isinstance(island, str) else island.name for island in islands]
     if len(names) > MAX_NAMES:
         return f"{', '.join(names[:MAX_NAMES])} and {len(names) - MAX_NAMES} more"
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
