@@ -38,7 +38,7 @@ _ANSWER_S = 3.0
 _CAUSES = {
     **dict.fromkeys((SAVING, "saving", "leaving the job"), Cause.CHECKPOINTS),
     **dict.fromkeys((TRANSFERRING, "starting its workers", "comparing data"), Cause.JOINING),
-    **dict.fromkeys(("checking the loss", "counting the rows of its stream"), Cause.JOINING),
+    "counting the rows of its stream": Cause.JOINING,
     "waiting for a site": Cause.PEERS,
     PAUSED: Cause.PAUSED,
 }
