@@ -179,7 +179,7 @@ class AllReduce(Exchange[Mean]):
 
     def _run_whole(self, staged: Contribution, vote: Vote) -> tuple[Exchanged, Mean]:
         if (residual := self.residual_for(staged)) is not None:
-            residual.fed(staged.delta, staged.weight, out=staged.delta)
+            residual.feed_whole(staged.delta, staged.weight)
         message, mean, extra = staged.delta, staged.spare.theta, self.extra_payload(staged)
         if extra is not None:
             mean = torch.empty_like(message := torch.cat([message, extra]))

@@ -62,16 +62,13 @@ class Feedback:
         x = self.e * self._eta + delta if self.e.numel() else delta
         return x - self.h if self.h.numel() else x
 
-    def message(self, delta: Tensor, encoding: Layered, wire: Tensor | None = None) -> Tensor:
-        """Encodes the message for `delta` and returns its bytes.
+    def message(self, delta: Tensor, encoding: Layered, wire: Tensor) -> None:
+        """Encodes the message for `delta` into `wire`, uint8 [encoding.nbytes].
 
         Call `delivered` once the exchange is accepted, and do not modify `delta` until then.
         """
-        if wire is None:
-            wire = torch.empty(encoding.nbytes, dtype=torch.uint8, device="cpu")
         self._pending = encoding, wire, delta
         self._by_layer(partial(_core.encode_fed, eta=self._eta))
-        return wire
 
     def delivered(self) -> None:
         """Updates e and h after the last message has entered an accepted mean."""
@@ -113,7 +110,7 @@ class Residual:
         self.codec = codec
         self.summed = Summed()
         """Where `e` holds the rounding of a mean, divided by the share that this member had."""
-        self._next_e = self.e.new_empty(0)  # only `fed` needs it
+        self._next_e = self.e.new_empty(0)  # only `feed_whole` needs it
 
     def keep_unchanged(self, keeps: bool) -> None:
         self.keeps_unchanged = keeps
@@ -155,18 +152,15 @@ class Residual:
         message. It uses up `delta` and `e`, which are as for `feed`."""
         return self._feed_back(delta, e, delta.new_empty(delta.shape), weight)
 
-    def fed(self, delta: Tensor, weight: float, *, out: Tensor | None = None) -> Tensor:
-        """Returns the message for a whole Delta, in `out` (which may be `delta`) or a new tensor.
-        Call `delivered` if the exchange commits."""
-        out = delta.clone() if out is None else out.copy_(delta)
+    def feed_whole(self, delta: Tensor, weight: float) -> None:
+        """Turns a whole Delta into the message, in place. Call `delivered` after the commit."""
         if not self._next_e.numel():
             self._next_e = self.e.new_empty(self.e.shape)
         for chunk in chunks(delta.numel()):
-            self._feed_back(out[chunk], self.e[chunk], self._next_e[chunk], weight)
-        return out
+            self._feed_back(delta[chunk], self.e[chunk], self._next_e[chunk], weight)
 
     def delivered(self) -> None:
-        """Adopts the residual that `fed` has computed."""
+        """Adopts the residual that `feed_whole` has computed."""
         self.e, self._next_e = self._next_e, self.e
 
     def _feed_back(self, delta: Tensor, e: Tensor, left: Tensor, weight: float) -> Tensor:

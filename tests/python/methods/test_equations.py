@@ -246,8 +246,8 @@ def test_messages_and_residual_add_up_to_the_deltas(codec, lost):
     for _ in range(5):
         delta = torch.randn(1000, generator=generator)
         total = total + delta
-        message = residual.fed(delta, 8.0).clone()
-        again = residual.fed(delta, 8.0)  # a retry after a failed exchange
+        residual.feed_whole(message := delta.clone(), 8.0)
+        residual.feed_whole(again := delta.clone(), 8.0)  # a retry after a failed exchange
         assert torch.equal(message, again)
         residual.delivered()
         sent = sent + message
@@ -271,6 +271,7 @@ def test_a_residual_does_not_depend_on_tiling(codec):
     residual = Residual(200_001, codec)
     delta = torch.randn(200_001, generator=torch.Generator().manual_seed(3))
     message, left = ef_step(residual.e, delta, lambda x: round_trip(codec, x, 3.0))
-    assert torch.equal(residual.fed(delta, 3.0), message)
+    residual.feed_whole(delta, 3.0)
+    assert torch.equal(delta, message)
     residual.delivered()
     assert torch.equal(residual.e, left)

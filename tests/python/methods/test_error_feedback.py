@@ -119,7 +119,8 @@ def test_the_fused_kernels_have_the_bits_of_the_equations(kind, threads, monkeyp
             decoded, h = ef21_step(h, delta, encoding.through)
         else:
             decoded, e, h = econtrol_step(e, h, delta, encoding.through, eta=0.3)
-        wires.append((feedback.message(delta, encoding), weight))
+        feedback.message(delta, encoding, wire := torch.empty(encoding.nbytes, dtype=torch.uint8))
+        wires.append((wire, weight))
         feedback.delivered()
         assert torch.equal(encoding.decode(wires[-1][0]), decoded)
         assert torch.equal(torch.cat([feedback.e, feedback.h]), torch.cat([e, h]))

@@ -134,8 +134,11 @@ def test_feedback_changes_only_on_delivery():
     delta = torch.randn(512, generator=generator)
     encoding = Layered([512], ["two_bit"])
     feedback = Feedback("econtrol", 512, eta=0.5)
-    first = encoding.decode(feedback.message(delta, encoding))
-    assert torch.equal(encoding.decode(feedback.message(delta, encoding)), first)
+    wires = [torch.empty(encoding.nbytes, dtype=torch.uint8) for _ in range(2)]
+    for wire in wires:
+        feedback.message(delta, encoding, wire)
+    first, again = map(encoding.decode, wires)
+    assert torch.equal(again, first)
     feedback.delivered()
     assert torch.equal(feedback.h, first)
     left = feedback.e.clone()
