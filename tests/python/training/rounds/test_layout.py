@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
+import atoll
 from atoll import errors
+from atoll.model.weights.finding import weights_of
+from atoll.training.island.division import Division
+from atoll.training.island.vote import IslandVote
 from atoll.training.rounds.state.layout import Layout
 
 DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
@@ -20,6 +24,11 @@ def model(device: str) -> torch.nn.Module:
     return net.to(device)
 
 
+def layout_of(net: torch.nn.Module) -> Layout:
+    with atoll.join({"metrics_port": -1}) as session:
+        return Layout(net, None, Division(session, IslandVote(session, 1), weights_of(net)))
+
+
 def flat_of(net: torch.nn.Module) -> torch.Tensor:
     return torch.cat([p.detach().cpu().reshape(-1) for p in net.parameters()])
 
@@ -27,7 +36,7 @@ def flat_of(net: torch.nn.Module) -> torch.Tensor:
 @pytest.mark.parametrize("device", DEVICES)
 def test_gather_scatter_and_mix(device):
     net = model(device)
-    (part,) = Layout(net).fragments
+    (part,) = layout_of(net).fragments
     before = flat_of(net)
     flat = torch.zeros(part.numel)
     part.gather(flat)
@@ -45,7 +54,7 @@ def test_gather_scatter_and_mix(device):
 def test_delta_is_captured_when_it_is_staged(device):
     """Later changes to the parameters have no effect, and waiting twice is harmless."""
     net = model(device)
-    (part,) = Layout(net).fragments
+    (part,) = layout_of(net).fragments
     pinned = device != "cpu"
     theta = torch.arange(float(part.numel))
     deltas = [torch.empty(part.numel, pin_memory=pinned) for _ in range(3)]
@@ -66,7 +75,7 @@ def test_delta_is_captured_when_it_is_staged(device):
 def test_staging_does_not_wait_for_the_accelerator():
     """Staging returns while its copy is still queued behind a long kernel."""
     net = model("cuda")
-    (part,) = Layout(net).fragments
+    (part,) = layout_of(net).fragments
     delta = torch.empty(part.numel, pin_memory=True)
     theta = torch.zeros(part.numel)
     part.subtract_from(theta, delta)()  # warm-up
@@ -81,8 +90,8 @@ def test_staging_does_not_wait_for_the_accelerator():
 
 def test_unsupported_models_are_refused():
     with pytest.raises(errors.TensorError, match=r"weight is float64.*model\.float\(\)"):
-        Layout(torch.nn.Linear(2, 2).double())
+        layout_of(torch.nn.Linear(2, 2).double())
     with pytest.raises(errors.MisuseError, match="no trainable parameter"):
-        Layout(torch.nn.ReLU())
+        layout_of(torch.nn.ReLU())
     with pytest.raises(errors.MisuseError, match="in this process's shard"):
-        Layout(torch.nn.ParameterList([torch.empty(0)]))
+        layout_of(torch.nn.ParameterList([torch.empty(0)]))

@@ -9,7 +9,7 @@ import torch
 
 from atoll.model.flat.fragment import Fragment, FragmentEntry, Strip
 from atoll.model.tensors import local_of, trained_of
-from atoll.storage.checkpoint.pieces import pieces_of, rows_of, whole_numel
+from atoll.storage.checkpoint.pieces import rows_of, whole_numel
 from atoll.storage.checkpoint.strips import rows_in, whole_name
 from atoll.training.island.sliced_vector import SlicedFragment
 
@@ -32,14 +32,9 @@ _LARGE_NUMEL = 100_000_000
 class Layout:
     """The fragments of a model. `names` lists its trainable parameters with their shapes."""
 
-    def __init__(
-        self,
-        model: torch.nn.Module,
-        split: Split | None = None,
-        division: Division | None = None,
-    ) -> None:
+    def __init__(self, model: torch.nn.Module, split: Split | None, division: Division) -> None:
         """Without `split` all parameters form one fragment. `division` divides the exchange among
-        the island's processes; without it this process exchanges all that it holds.
+        the island's processes.
 
         Raises TensorError for a parameter that is not fp32, bf16 or fp16, and MisuseError if no
         parameter is trainable.
@@ -47,17 +42,14 @@ class Layout:
         self.trained = trained = trained_of(model)
         self.is_large = sum(map(whole_numel, trained.values())) >= _LARGE_NUMEL
         """Whether a finished run stores no more than it must. All processes of an island agree."""
-        self.resharded: ReshardedModel | None = None
+        trained, pieces, resharded = division.reshard(trained)
+        self.resharded: ReshardedModel | None = resharded
         """Moves rows between the processes of a small FSDP2 island."""
-        if division is None:
-            pieces = pieces_of(trained.items())
-        else:
-            trained, pieces, self.resharded = division.reshard(trained)
         self.pieces = pieces
         """Locates this process's part of each sharded parameter in the whole tensor."""
         self.groups = groups = [list(trained)] if split is None else split(list(trained))
         """The names of each fragment's parameters."""
-        replication = None if division is None else division.find_replicas(trained, self.pieces)
+        replication = division.find_replicas(trained, self.pieces)
         self.strips = {
             name: Strip(trained[rows.name], rows)
             for names in groups
@@ -80,7 +72,7 @@ class Layout:
         holders = set(replication.holders.values()) if replication is not None else set()
         self.replica_shards: tuple[int, ...] = holders.pop() if len(holders) == 1 else ()
         """The shard indices that replicate all of this process's parameters, if any do."""
-        if division is None or replication is None:
+        if replication is None:
             self.fragments = tuple(
                 Fragment([FragmentEntry(name=name, parameter=trained[name]) for name in names])
                 for names in groups
@@ -88,10 +80,8 @@ class Layout:
         else:
             named = [[(name, trained[name]) for name in names] for names in groups]
             self._divide(named, replication, division.sibling)
-        if division is not None and self.resharded is not None:
-            self.fragments = self.resharded.wrap(
-                self.fragments, groups, self.strips, division.sibling
-            )
+        if resharded is not None:
+            self.fragments = resharded.wrap(self.fragments, groups, self.strips, division.sibling)
         self.numel: int = sum(fragment.numel for fragment in self.fragments)
         """The number of elements in all fragments."""
 
