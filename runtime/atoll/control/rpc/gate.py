@@ -283,7 +283,7 @@ class Gate:
             self._callers[name] = caller
             await asyncio.get_running_loop().sock_connect(inner, str(self._folder / "server"))
             server_reader, server_writer = await asyncio.open_unix_connection(sock=inner)
-        except OSError:
+        except (OSError, asyncio.CancelledError):
             inner.close()
             self._callers.pop(name, None)
             raise

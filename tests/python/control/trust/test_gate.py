@@ -264,6 +264,26 @@ async def test_a_revoked_caller_is_disconnected_immediately():
 
 
 @async_test
+async def test_a_caller_that_is_revoked_on_its_way_to_the_server_is_forgotten(monkeypatch):
+    reached = asyncio.Event()
+
+    async def never_opens(sock):
+        reached.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(asyncio, "open_unix_connection", never_opens)
+    async with gated_server() as server:
+        asking = asyncio.ensure_future(server.ask(channel_credentials(identity("lagoon"))))
+        await reached.wait()
+        assert server.gate.callers
+        server.revoked.add("lagoon")
+        server.gate.disconnect_revoked()
+        with pytest.raises(grpc.aio.AioRpcError):
+            await asking
+        assert not server.gate.callers
+
+
+@async_test
 async def test_a_silent_caller_times_out(monkeypatch):
     monkeypatch.setattr("atoll.control.rpc.gate.HANDSHAKE_S", 0.2)
     async with gated_server() as gated:
