@@ -30,7 +30,7 @@ _ROUNDING = 2e-5
 """A mean of float32 values changes by this part if they are added in another order."""
 _LAST_BITS = 1e-6
 """The roundings of a few outer steps move a weight below 1 by at most this much."""
-_NEAR, _NEAR_IF_ROUGH = 0.3, 0.6
+_NEAR_IN_FP32, _NEAR, _NEAR_IF_ROUGH = 0.25, 0.3, 0.6
 """The job's weights may be this far from those alone, as a part of the way that those have gone. A
 run has about 12 steps. So it is rougher if some are lost, or with Adam, whose first steps on a part
 of a batch cannot tell signal from noise. `loss_seeds` has the exact comparison."""
@@ -73,7 +73,7 @@ def _all(
     shown = [(trace, _of_job(trace)) for trace in job]
     expected, ends = _of_job(alone), _ends(alone, job)
     is_rough = setting.loses_samples or "adamw" in program.text.lower()
-    near = _NEAR_IF_ROUGH if is_rough else _NEAR
+    near = _NEAR_IF_ROUGH if is_rough else _NEAR_IN_FP32 if "fp32" in setting.method else _NEAR
     for trace, events in shown:
         yield from _stretch(trace, events, expected, ends)
         yield from _values(trace, events, alone, ends, exact, near)

@@ -77,7 +77,8 @@ def setting_of(draw: Draw) -> Setting:
         faults.append((kind, draw(f"{name}_at", 0.5, *(n / 16 for n in range(16)), p=1)))
     every = draw("sync_every", 0, 2, 3, p=0.4)
     cuts = draw("divide", "", "mean", p=0.4)
-    words = [f"sync_every={every}"] * bool(every) + ["divide='mean'"] * bool(cuts)
+    # With so few rounds, two bits' rounding of the last one is up to a third of the whole way.
+    words = [f"sync_every={every}, codec='fp32'"] * bool(every) + ["divide='mean'"] * bool(cuts)
     method = ", ".join(["atoll.Auto"] * bool(every) + words)
     return Setting(islands=islands, faults=tuple(faults), method=method, cuts=bool(cuts))
 
