@@ -13,7 +13,7 @@ The engine works with three things, each in a folder of its own:
 The other files, by topic:
 
     when         timing/, schedule
-    exchanges    ops, op_queue, exchange, exchange_thread, turn, outer_step, chunks/, device_mean
+    exchanges    ops, op_queue, exchange, exchange_thread, outer_step, chunks/, device_mean
     checks       checks, integrity, outliers/
     accounting   accounting, op_metadata, shares, roll_call, rare_tokens
     around it    entry (joins and outages), feed (data loaders), run_end, small_island
