@@ -75,7 +75,7 @@ def test_the_default_method_keeps_one_reference_model_through_a_kill(tmp_path):
 def test_sites_with_unequal_prompts_evaluate_and_end_with_one_model(tmp_path):
     trainer = {"kind": "RLOO", "num_iterations": 2, **EVALUATING}
     outcome = Outcome(tmp_path, "policy", rows=[12, 5], trainer=trainer, options={"private": True})
-    assert outcome.step == 24
+    assert outcome.step == 17 * 2
     check_groups(outcome, 17)
     assert {end["evaluated"][-1] for end in outcome.ends} == {of_both(outcome, "digest")}
 
@@ -87,7 +87,7 @@ def test_no_prompt_comes_twice_from_a_stream_or_after_an_outage(tmp_path, plan):
     outcome = Outcome(tmp_path, "policy", rows=[240], steps=50, **plan)
     assert outcome.step == 50
     assert set(outcome.used.values()) == {GROUP}
-    assert len(outcome.used) > 17 * 6
+    assert len(outcome.used) == 17 * 6, "as many as alone"
 
 
 @pytest.mark.full

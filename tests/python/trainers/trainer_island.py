@@ -40,7 +40,7 @@ class Plan:
     save_steps: int = 0
     resumes: bool = False
     dies_at: list = field(default_factory=lambda: [0, 0])
-    """Each island's first process gets `signal` in this step."""
+    """Each island's first process gets `signal` in this step, or in its next one."""
     signal: int = signal.SIGKILL
     """With 0 it is expelled instead."""
     returns_at: int = 0
@@ -57,7 +57,7 @@ class Run:
         self.island = int(os.getenv("ATOLL_ISLAND", "0")[-1])
         self.rank, self.processes = int(os.getenv("RANK", 0)), int(os.getenv("WORLD_SIZE", 1))
         self.out = self.folder / f"out-{self.island}"
-        self.options = dict(plan.options)
+        self.options, self.step = dict(plan.options), 0
         if "method" in self.options:
             self.options["method"] = getattr(atoll, self.options["method"])
 
@@ -78,18 +78,17 @@ class Run:
 
     def trains(self, rounds, tokens):
         """Records a batch. Returns whether to stop."""
-        if not torch.is_grad_enabled():  # atoll tries the loss.
-            return False
         session, method, plan = rounds.session, rounds.method, self.plan
         step, rate = method.steps_taken + 1, float(method.inner.param_groups[0]["lr"])
         self.write("seen", peer=session.peer_id.hex(), round=method.running + 1,
         step=rounds.steps_done,
                    samples=tokens[:, 0].tolist(), rate=rate / RATE)  # fmt: skip
-        if step == plan.dies_at[self.island] and not (session.settings.restart or self.rank):
+        reached, self.step = range(self.step + 1, step + 1), step  # Turns pass some steps.
+        if plan.dies_at[self.island] in reached and not (session.settings.restart or self.rank):
             os.kill(os.getpid(), plan.signal) if plan.signal else lose_the_coordinator(session)
-        while step == plan.returns_at and not (self.island or session.size > 1):
+        while plan.returns_at in reached and not (self.island or session.size > 1):
             time.sleep(0.02)
-        return self.island == 1 and step == plan.stops_at
+        return self.island == 1 and plan.stops_at in reached
 
     def ends(self, model, step, **more):
         assert not self.plan.fsdp or any(hasattr(p, "full_tensor") for p in model.parameters())
@@ -223,8 +222,7 @@ def policy(run):
 
     def reward(completion_ids, number, **_):
         if trainer.model.training:
-            with torch.enable_grad():
-                run.trains(callback.rounds, torch.tensor(number)[:, None])
+            run.trains(callback.rounds, torch.tensor(number)[:, None])
         return [float(ids[0] % 2) for ids in completion_ids]
 
     class Look(transformers.TrainerCallback):
