@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+import torch
 from trainer_job import IMPORTED, Job, needs
 
 import launched
@@ -180,7 +181,8 @@ def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
         "rows": [256],
         "steps": 30,
         "save_steps": 5,
-        "options": BLOCKING,
+        # In turns, the loop's body would save on one island, and not at every fifth step.
+        "options": BLOCKING | {"divide": "mean"} if library == "accelerate" else BLOCKING,
         "flags": "--max-restarts=0",
     }
     before = Outcome(tmp_path, library, dies_at=[7, 25], fails=True, **plan)
@@ -190,6 +192,19 @@ def test_the_newest_of_the_trainers_own_checkpoints_wins(tmp_path, library):
     assert {one["step"] for one in resumed} == {*range(20, 30)}
     assert set(outcome.used.values()) == {1}
     outcome.check_schedule()
+
+
+@pytest.mark.parametrize(
+    ("library", "plan"), [("accelerate", {"save_steps": 5}), ("huggingface", {"saves_at": 5})]
+)
+def test_what_one_island_saves_has_the_schedule_of_the_jobs_step(tmp_path, library, plan):
+    """The save ends a round in which the other island goes on."""
+    Outcome(tmp_path, library, steps=20, options=BLOCKING, **plan).check_schedule()
+    schedules = sorted(tmp_path.glob("out-*/*/scheduler.*"))
+    stored = [json.loads(one.with_name("atoll.json").read_text()) for one in schedules]
+    steps = [one["position"]["course"]["done"][0] for one in stored]
+    assert [torch.load(one)["last_epoch"] for one in schedules] == steps
+    assert min(steps) > 5
 
 
 @pytest.mark.full

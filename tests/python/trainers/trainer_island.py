@@ -47,6 +47,8 @@ class Plan:
     """Island 0 waits in this step for the other."""
     stops_at: int = 0
     """Island 1 asks its trainer to stop in this step."""
+    saves_at: int = 0
+    """Island 1 asks its Trainer to save in its first step from this one on."""
     options: dict = field(default_factory=dict)
     trainer: dict = field(default_factory=dict)
 
@@ -162,6 +164,8 @@ def huggingface(run):
     class Trainer(base):
         def training_step(self, model, inputs, *args):
             self.control.should_training_stop |= run.trains(callback.rounds, inputs["input_ids"])
+            if run.island == 1 and run.step >= plan.saves_at > 0:
+                self.control.should_save, plan.saves_at = True, 0
             return super().training_step(model, inputs, *args)
 
     arguments = config(

@@ -374,7 +374,10 @@ class JobLoop:
         """Ends the round early, so that the job's model has all steps so far. It does nothing in a
         job whose length is given in rounds, or whose islands have no common model. `even_if_idle`
         ends one without steps too, for what the trainer has counted."""
+        before = self.now.steps
         self._driver.commit(even_if_idle=even_if_idle)
+        if self.now.steps > before and self.supply and self.supply.divides:
+            self._schedules.follow(self.now)  # The others went on, and a save has their steps.
         return self.now
 
     @contextlib.contextmanager
