@@ -91,7 +91,7 @@ class Logbook:
     def _judge_link(self) -> None:
         """Lets the oldest island say if the run has too few rounds, again when the job grows."""
         session, progress_state = self._rounds.session, self._rounds.controller.progress_state
-        islands = len(self._rounds.shared.ledger.shares)
+        islands = min(len(self._rounds.shared.ledger.shares), session.size)  # Some may have left.
         timed = len(progress_state.memory.get("exchanges", ()))
         if session.settings.probe and not session.has_link_figures:
             self._probed_round = self._rounds.running
