@@ -209,6 +209,18 @@ def test_islands_that_take_turns_have_the_recipes_steps_batches_and_evaluations(
     assert max(job.rows.values()) == max(plain.rows.values())
 
 
+@pytest.mark.sampled("4-17")
+@pytest.mark.parametrize("steps", range(12, 20))
+@pytest.mark.parametrize("islands", [3, 4])
+def test_a_quorum_of_equal_islands_leaves_out_no_turn(islands, steps):
+    """The run ends at each place of a cycle of turns, in the second epoch."""
+    recipe = Recipe(library="transformers", rows=132, batch=6, accumulate=2, epochs=2, steps=steps)
+    recipe = replace(recipe, divide=True, options={"quorum": 2})
+    job = on_islands(recipe, islands)
+    check_ends(job, alone(recipe))
+    assert job.sizes == [12] * steps
+
+
 @pytest.mark.sampled("lightning-False")
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("library", LIBRARIES)

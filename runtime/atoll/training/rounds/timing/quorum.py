@@ -127,6 +127,11 @@ class Attendance:
             progress.quorum_s = min(progress.quorum_s, now_s)
 
     @property
+    def is_open(self) -> bool:
+        """Whether another island has contributed to the next op."""
+        return self._progress.get(self.op, _OpProgress()).opened_s < math.inf
+
+    @property
     def is_called(self) -> bool:
         """Whether to contribute after the current step, because the next op has a quorum or waits
         only for this island."""

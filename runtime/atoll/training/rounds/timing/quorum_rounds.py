@@ -142,10 +142,14 @@ class QuorumRounds(Schedule):
 
     def run(self, steps: int | None) -> None:
         self._start_watcher()
+        if steps is not None and steps < self.rounds.tally.steps_in_round:
+            return  # Islands that take turns are not at the same step until each has had its own.
         if self._stepped_s and steps is not None:
             with self._changed:
                 self._attendance.expect_every(self.period / self.rounds.fragments)
                 self._steps_s.append(time.monotonic() - self._stepped_s)
+        if steps is None or steps >= self.rounds.due:
+            self._wait_if_only_passed()
         with self._lock:
             status = self._begin_turn()
             try:
@@ -160,6 +164,15 @@ class QuorumRounds(Schedule):
             finally:
                 self._moment += 1
         self._stepped_s = time.monotonic()
+
+    def _wait_if_only_passed(self) -> None:
+        """Islands without a turn in a short round would be its quorum before any step has ended."""
+        tally, attendance = self.rounds.tally, self._attendance
+        if 0 < tally.steps_in_round <= tally.steps - tally.last_own and self._replay is None:
+            with self._changed, self.rounds.session.activity.sheet.on_wire():
+                self._changed.wait_for(
+                    lambda: attendance.is_open, max(0.0, attendance.opens_s - time.monotonic())
+                )
 
     def _begin_turn(self) -> Status:
         if self._replay is not None:
