@@ -19,6 +19,7 @@ import island_costs
 import torch
 
 import atoll
+from atoll.methods.auto import speeds
 from atoll.methods.planning import job as planned
 from atoll.methods.planning.node import auto_choice
 from atoll.model.flat import device_digests as digests
@@ -145,6 +146,7 @@ if __name__ == "__main__":
     sample._BLOCKS //= SCALE
     norms._DEVICE_CHUNK //= SCALE
     norms._SAMPLE_RUNS //= SCALE
+    speeds.slow_islands = lambda *_: {}  # On a busy machine, the stand-in would get fewer steps.
     torch.cuda.set_device(1)
     torch.cuda.stand_in.is_dry = True
     if sys.argv[1:] == ["moved"]:
