@@ -41,7 +41,8 @@ print(*loaded())
 @pytest.mark.full
 def test_only_a_released_argument_loads_legacy_code():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
-    loaded = " ".join(f"atoll.legacy.{n}" for n in ("block_shares", "pairs", "unshared_state"))
+    of_noloco = ("absent_partners", "block_shares", "pairs", "unshared_state")
+    loaded = " ".join(f"atoll.legacy.{name}" for name in of_noloco)
     assert done.stdout == f"\n{loaded}\n", done.stderr
 
 
