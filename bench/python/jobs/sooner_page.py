@@ -205,7 +205,7 @@ def _parts_row(job: Case, run: Result) -> list[str]:
 def _conditions(runs: dict[Case, Result]) -> str:
     text = "Each figure is a single run. One machine with two cores ran all sites and the emulator."
     text += " Slower cores give lower figures, most of all with eight sites."
-    text += " Some runs had other work beside them, which their load includes."
+    text += " The load includes any other work beside a run, also that of a lower priority."
     if runs:
         text += f" The jobs ran at commit {', '.join(sorted({x.commit for x in runs.values()}))}."
     paragraphs = [text]
