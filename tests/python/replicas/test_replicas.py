@@ -37,6 +37,10 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
     """It joins while a member is paused in a gradient hook of its third step."""
     entered, joiner_ids, is_ready = [], [], threading.Event()
     seek, small = StepExchange.seek, {"bucket_mib": 1e-5}  # more buckets than can be in flight
+    # The first parameter's hook runs last. So the paused member has sent its whole step, and the
+    # other goes on to the next, in which the joiner then enters.
+    goes_ahead = batch == "constant" and parameter_index == 0
+    is_ahead = threading.Event()
 
     def record_seek(self, op_number, position, **options):
         if self.session.island == "c":
@@ -57,6 +61,9 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
         def pause(gradient):
             if ddp.step != 2 or is_ready.is_set():
                 return
+            if goes_ahead:
+                ddp.reducer._launch(block=True)  # An accelerator may still be copying a bucket.
+                assert is_ahead.wait(PATIENCE_S)
             job.start("c", joiner)
             assert is_ready.wait(PATIENCE_S)
             # It enters after the ops in flight.
@@ -64,8 +71,13 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
                 lambda now: joiner_ids[0] in (*now.coming, *now.view.ids), PATIENCE_S
             )
 
-        if session.island == "a":
-            list(model.parameters())[parameter_index].register_post_accumulate_grad_hook(pause)
+        def report(gradient):
+            if goes_ahead and ddp.step == 3:
+                ddp.reducer._launch(block=True)
+                is_ahead.set()
+
+        hook = pause if session.island == "a" else report
+        list(model.parameters())[parameter_index].register_post_accumulate_grad_hook(hook)
         return train_until(STEPS, batch, model, ddp, optimizer)
 
     with ReplicaJob(founders=2) as job:
@@ -75,7 +87,7 @@ def test_a_replica_that_joins_in_mid_step_gets_the_same_bits(batch, parameter_in
     assert a == b
     assert c.items() <= a.items()
     assert entered
-    if batch == "constant" and parameter_index == 0:  # its hook runs last, with buckets in flight
+    if goes_ahead:
         assert 0 < len(entered[-1].todo) < entered[-1].buckets
     if batch == "fixed":
         assert a == train_standalone(STANDALONE, "fixed", STEPS)

@@ -73,10 +73,21 @@ class Run:
             and self.step() == 2 * EVERY
             and is_first_life
         ):
+            self.await_evaluation()
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("computed")
         self.pause()
         time.sleep(self.plan.batch_s)
+
+    def await_evaluation(self):
+        """Waits until the others have begun this evaluation. One that began it after the kill would
+        divide it among fewer islands, and compute some batches that another has."""
+        while self.evaluators(EVERY) - self.evaluators(self.step()) - {self.island}:
+            time.sleep(0.05)
+
+    def evaluators(self, step):
+        *whole_lines, _ = (self.folder / "computed.jsonl").read_text().split("\n")
+        return {line["island"] for line in map(json.loads, whole_lines) if line["step"] == step}
 
     def await_return(self):
         """A joiner needs the others to take steps, so they take long ones until it trains."""
