@@ -53,7 +53,9 @@ class Run:
         self.quirk = self.plan.quirk if self.plan.quirky in ("", island) else ""
         self.rank, self.step = int(os.getenv("RANK", "0")), int
         self.own_file = self.folder / f"{island}-{self.rank}.outputs"
-        if self.plan.is_awaited and os.getenv("ATOLL_RESTART", "0") != "0":
+        # An island can also restart for another reason, such as a port that is taken.
+        self.died_file = self.folder / "died"
+        if self.plan.is_awaited and self.died_file.exists():
             (self.folder / f"back.{os.getpid()}").touch()
 
     def write(self, name, **values):
@@ -66,14 +68,14 @@ class Run:
             self.await_return()
             time.sleep(self.plan.step_s * rows * (4 if self.island == self.plan.slow else 1))
             return
-        is_first_life = os.getenv("ATOLL_RESTART", "0") == "0"
         if (
             self.island == self.plan.dies
             and not self.rank
             and self.step() == 2 * EVERY
-            and is_first_life
+            and not self.died_file.exists()
         ):
             self.await_evaluation()
+            self.died_file.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("computed")
         self.pause()
