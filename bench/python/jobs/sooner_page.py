@@ -114,7 +114,8 @@ sites' speeds, without a site whose uplink is too slow to help.
 - The jobs with a slow uplink have `--drain-slow`, and end without that site. Their forecast is that
   for the other sites, plus one exchange with it. Among eight, that uplink has 0.19 Mbit/s and a
   queue of two packets, on which TCP's connections starve. So the site is expelled once or twice
-  before the job drains it.
+  before the job drains it. Among five, a second run beside other work stayed slow for over half of
+  its steps, and was only 1.6 times sooner. The cause is not known.
 - The kills hit a random site other than the coordinator's, from the first step to the last. One
   that is still starting when the job ends is not waited for. The job has `--max-restarts=1000`.
 - The continents are the emulator's `three-continents`, with a twentieth of its bandwidths.
