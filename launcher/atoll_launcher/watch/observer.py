@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import grpc
@@ -23,6 +24,7 @@ from atoll.control.pb import control_pb2_grpc
 from atoll.control.rpc import fields as rpc_fields
 from atoll.control.rpc import renewing
 from atoll.control.rpc.channel import Channels, open_channel
+from atoll.control.rpc.dialogue import Dialogue
 from atoll.control.rpc.fields import label
 from atoll.control.rpc.first_contact import proxy_trouble
 from atoll.control.trust import clocks
@@ -329,6 +331,7 @@ class Observer:
         self._on_event = on_event
         self._on_status = on_status
         self._channels = Channels(identity)
+        self._polls: dict[str, Dialogue] = {}  # by address
         self._reports: dict[bytes, bytes] = {}
         self._figures: dict[bytes, int] = {}  # the number of each follower's last report
         self._watched = self._route.current  # the source of the last event
@@ -397,9 +400,9 @@ class Observer:
             address = route.current
             patience_s = _LEADER_S if self._latest is not None else _HURRIED_S
             timeout_s = patience_s if route.is_hurried else CALL_TIMEOUT_S
-            status: pb.StatusReply | None = None
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                status = await self.stub.Status(self._request, timeout=timeout_s)
+            if address not in self._polls:
+                self._polls[address] = Dialogue(partial(self._begin_poll, address))
+            status: pb.StatusReply | None = await self._polls[address].ask(self._request, timeout_s)
             if status is not None and route.known.lineage not in ("", status.lineage):
                 status = None  # Another job has begun at this address.
             if status is not None and not status.standby:
@@ -412,6 +415,9 @@ class Observer:
             if not told:
                 break
         return None
+
+    def _begin_poll(self, address: str) -> Any:
+        return control_pb2_grpc.CoordinatorStub(self._channels.to(address)).Poll()
 
     def _on_leader(self, address: str, status: pb.StatusReply) -> None:
         if address != self._route.current:  # Another call has moved on meanwhile.
@@ -473,6 +479,8 @@ class Observer:
             await self.stub.Stop(pb.StopRequest(message=message, blamed=blamed), timeout=1.0)
 
     async def close(self) -> None:
+        for poll in self._polls.values():
+            poll.close()
         await self._channels.close()
 
     @property

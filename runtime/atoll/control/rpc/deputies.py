@@ -8,6 +8,7 @@ Thread: the coordinator's loop; `way_to_leader` may run on any.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import replace
@@ -17,6 +18,7 @@ from atoll.control.membership.events import CoordinatorOptions, JobStatus
 from atoll.control.membership.messages import Coordinators
 from atoll.control.rpc.deputy_calls import DeputyCalls
 from atoll.control.rpc.deputy_contacts import Contacts
+from atoll.control.rpc.dialogue import answering
 from atoll.control.rpc.server_options import Deputyship, ServerOptions, job_options
 from atoll.control.rpc.term import Term
 from atoll.control.rpc.trust_calls import AccessControl
@@ -24,6 +26,8 @@ from atoll.control.succession import rules
 from atoll.control.succession.office import LOST_S
 from atoll.control.trust.exposure import is_loopback
 from atoll.system.config import format_address, parse_address
+
+Handlers = Mapping[str, Callable[..., Awaitable[Any]]]
 
 SETTLE_S = 2 * LOST_S
 """A job's dependence on a machine is reported once it has lasted this long. Deputies call a new
@@ -59,9 +63,11 @@ class NoDeputies:
 
     def __init__(self, options: ServerOptions) -> None:
         self._options = options
-        self.handlers: Mapping[str, Callable[..., Awaitable[Any]]] = {}
         self.run = options.run
         self.dependence = ""
+
+    def handlers(self, has_stopped: asyncio.Event) -> Handlers:
+        return {}
 
     def duties(self, port: int) -> list[Coroutine[Any, Any, None]]:
         return []
@@ -95,12 +101,16 @@ class Deputies:
         self._store = deputyship.store
         self._office = deputyship.store.office
         self._calls = DeputyCalls(self._store, access, options.identity, options.listen)
-        self.handlers = {"Consult": self._calls.consult, "TakeOver": self._calls.take_over}
         self.coordinators = Coordinators()
         """Where peers may find the leader, as of the last `observe`."""
         self._dependence = ""
         self._dependent_s = 0.0
         """When `_dependence` last changed."""
+
+    def handlers(self, has_stopped: asyncio.Event) -> Handlers:
+        """Returns the server's further calls, by name."""
+        consult = answering(self._calls.consult, has_stopped)
+        return {"Consult": consult, "TakeOver": self._calls.take_over}
 
     def duties(self, port: int) -> list[Coroutine[Any, Any, None]]:
         """Returns the work that must run beside a server that has begun to listen on `port`."""

@@ -14,11 +14,10 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 
-import grpc
-
 from atoll.control.pb import control_pb2 as pb
 from atoll.control.pb.control_pb2_grpc import CoordinatorStub
 from atoll.control.rpc.channel import open_channel
+from atoll.control.rpc.dialogue import Dialogue
 from atoll.control.succession.office import Office
 from atoll.control.succession.record import Record
 from atoll.control.trust.identity import Identity
@@ -33,12 +32,10 @@ LEADER_ASKS_S = 3.0
 
 async def consult(address: str, identity: Identity | None) -> pb.DeputyNews | None:
     """Returns the answer of the coordinator at `address` with its record, or None without one."""
-    with contextlib.suppress(grpc.aio.AioRpcError):
-        async with open_channel(address, identity) as channel:
-            stub = CoordinatorStub(channel)
-            news: pb.DeputyNews = await stub.Consult(pb.DeputyNote(), timeout=CALL_S)
+    async with open_channel(address, identity) as channel:
+        with contextlib.closing(Dialogue(CoordinatorStub(channel).Consult)) as dialogue:
+            news: pb.DeputyNews | None = await dialogue.ask(pb.DeputyNote(), CALL_S)
             return news
-    return None
 
 
 class Contacts:
@@ -79,18 +76,22 @@ class Contacts:
 
     async def _keep_asking(self, address: str) -> None:
         """Asks one coordinator for as long as that is wanted and its connection lasts."""
-        office = self._office
         async with open_channel(address, self._identity) as channel:
-            stub = CoordinatorStub(channel)
-            is_connected = True
-            while is_connected and address in self._wanted():
-                try:
-                    self._take(address, await stub.Consult(self._note(address), timeout=CALL_S))
-                except grpc.aio.AioRpcError:
-                    is_connected = False
-                if not (is_connected and office.is_led and address == office.way):
-                    office.tips.discard(address)
-                    await asyncio.sleep(LEADER_ASKS_S if office.leads else ASK_S)
+            with contextlib.closing(Dialogue(CoordinatorStub(channel).Consult)) as dialogue:
+                is_connected = True
+                while is_connected and address in self._wanted():
+                    is_connected = await self._ask(address, dialogue)
+
+    async def _ask(self, address: str, dialogue: Dialogue) -> bool:
+        """Asks once, and pauses unless the leader has answered. Returns whether anybody has."""
+        office = self._office
+        news = await dialogue.ask(self._note(address), CALL_S)
+        if news is not None:
+            self._take(address, news)
+        if news is None or not (office.is_led and address == office.way):
+            office.tips.discard(address)
+            await asyncio.sleep(LEADER_ASKS_S if office.leads else ASK_S)
+        return news is not None
 
     def _note(self, address: str) -> pb.DeputyNote:
         office, record, seat = self._office, self._office.record, self._office.seat

@@ -66,6 +66,7 @@ from atoll.control.rpc.convert_status import job_event_to_pb, status_to_pb
 from atoll.control.rpc.coordinator_metrics import CoordinatorMetrics
 from atoll.control.rpc.deputies import deputies_of
 from atoll.control.rpc.diagnosis import Diagnosis
+from atoll.control.rpc.dialogue import answering
 from atoll.control.rpc.differences import Encoder
 from atoll.control.rpc.fields import MalformedMessage, encode
 from atoll.control.rpc.followers import Followers
@@ -160,7 +161,7 @@ class CoordinatorServer:
         """Whether the machine has published a job event while it handled its current input."""
         self._history_term: Term | None = None
         """The term in which the saved history was last loaded."""
-        self._is_stopping = False
+        self._has_stopped = asyncio.Event()
         self._all_peers_gone = asyncio.Event()
         """It is set once the job has been stopped and the last stream has ended."""
         self._started_s = time.monotonic()
@@ -286,7 +287,7 @@ class CoordinatorServer:
             self._refresh_status()  # The page shows how the job ended.
         if self._term is not None and self._term is self._history_term:
             await self._store.keep(self._overview.saved())
-        self._is_stopping = True
+        self._has_stopped.set()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -509,6 +510,7 @@ class CoordinatorServer:
         handlers = handlers_of(
             {
                 "Status": self._serve_status,
+                "Poll": answering(self._serve_status, self._has_stopped),
                 "Watch": self._serve_watch,
                 "Stop": operators.stop,
                 "Drain": operators.drain,
@@ -524,7 +526,7 @@ class CoordinatorServer:
                 "Revoke": access.revoke,
                 "Follow": self._followers.follow,
                 "Show": self._pages.show,
-                **self._deputies.handlers,
+                **self._deputies.handlers(self._has_stopped),
             }
         )
         # Attach parses its own messages, so that malformed ones can be reported and counted.
@@ -569,7 +571,7 @@ class CoordinatorServer:
         self._streams.pop(stream.number, None)
         self._island_clocks.forget(stream.number)
         stream.term.post(StreamLost(stream=stream.number))
-        if is_on_machine and not self._is_stopping:
+        if is_on_machine and not self._has_stopped.is_set():
             self._watch_for_failure(stream.term, stream.peer)
 
     def _watch_for_failure(self, term: Term, peer: PeerId) -> None:
@@ -694,11 +696,11 @@ class CoordinatorServer:
         """Streams the job's events after number `request.after`, for as long as this term lasts."""
         term = await self._access.term_for(context, *INSIDERS)
         last_sent = request.after
-        while not self._is_stopping and self._term is term:
+        while not self._has_stopped.is_set() and self._term is term:
             new_event = self._new_event  # Taken first, so that no event during a yield is missed.
             for event in term.machine.events(last_sent):
                 yield job_event_to_pb(event, self._unix_minus_monotonic_s)
                 last_sent = event.number
             await new_event.wait()
-        if not self._is_stopping:
+        if not self._has_stopped.is_set():
             await self._access.leading(context)  # On a standby, this redirects the caller.

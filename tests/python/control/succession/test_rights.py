@@ -31,7 +31,8 @@ from testbed.threads.harness import async_test
 
 CALLS = {
     "Status": pb.StatusRequest(),
-    "Consult": pb.DeputyNote(),
+    "Poll": [pb.StatusRequest()],
+    "Consult": [pb.DeputyNote()],
     "Show": pb.ShowRequest(path="/sd"),
     "Logs": pb.LogsRequest(island="a"),
     "Drain": pb.DrainRequest(island="a"),
@@ -105,8 +106,8 @@ async def allowed_calls(certs, folder, *, has_deputies):
 @pytest.mark.parametrize(
     ("folder", "has_deputies", "calls"),
     [
-        (DEPUTY_FOLDER, True, {"Status", "Consult", "Show", "Stop"}),
-        ("", True, {"Status"}),
+        (DEPUTY_FOLDER, True, {"Status", "Poll", "Consult", "Show", "Stop"}),
+        ("", True, {"Status", "Poll"}),
         (DEPUTY_FOLDER, False, set()),
     ],
 )

@@ -40,6 +40,9 @@ class FakeCoordinator(control_pb2_grpc.CoordinatorServicer):
     def Status(self, request: Any, context: Any) -> pb.StatusReply:
         return self.status
 
+    def Poll(self, requests: Iterator[Any], context: Any) -> Iterator[pb.StatusReply]:
+        return (self.Status(request, context) for request in requests)
+
     def Watch(self, request: Any, context: Any) -> Iterator[pb.JobEvent]:
         sent = request.after
         while context.is_active():
