@@ -47,7 +47,7 @@ from atoll_launcher.watch.verdict import (
 )
 
 POLL_S = 0.5
-_FEW_MEMBERS, _MOST_POLLS = 4, 4
+_FEW_PEERS, _MOST_POLLS = 2, 4
 """Every launcher asks for all members' reports, so in a larger job each asks less often."""
 CALL_TIMEOUT_S = 10.0
 RETRY_S = 1.0
@@ -581,8 +581,8 @@ class Observer:
                     )
                 )
                 self._announce(self.verdict, self.verdict.head.level, now_s)
-            members = len(self._latest.members) if self._latest else 0
-            await asyncio.sleep(POLL_S * min(_MOST_POLLS, max(1.0, members / _FEW_MEMBERS)))
+            peers = len(self._latest.peers) if self._latest else 0
+            await asyncio.sleep(POLL_S * min(_MOST_POLLS, max(1.0, peers / _FEW_PEERS)))
             await self._channels.close_replaced()
 
     async def _tls_failure(self) -> str:

@@ -192,8 +192,8 @@ class Health:
         """Returns the islands that the verdict advises to drain for their links, with the reason,
         if the job can spare them. `hosts` have its coordinator or the only copy of its state."""
         now = self._facts.uplinks
-        is_advised = any(finding.kind == "line" for finding in self.verdict.findings)
-        if not is_advised or now is None or (slow := draining.slow_links(now)) is None:
+        is_training = self._facts.stage is JobStage.TRAINING
+        if not is_training or now is None or (slow := draining.slow_links(now)) is None:
             return {}
         is_wanted = any(is_capped(one.cap_bytes_per_s, one.bytes_per_s) for one in slow.uplinks)
         if is_wanted or not draining.may_drain(now, slow, needed=hosts):
@@ -204,11 +204,6 @@ class Health:
             f"{link_rate(slow.needed_bytes_per_s)}"
             for one in slow.uplinks
         }
-
-    def is_choked(self, island: str) -> bool:
-        """Returns whether an island's link is too slow for it to end its rounds."""
-        uplinks = self._facts.uplinks.uplinks if self._facts.uplinks else ()
-        return any(one.island == island and one.expulsions for one in uplinks)
 
     def record_event(self, event: JobEvent, unix_s: float) -> None:
         """Records an event."""

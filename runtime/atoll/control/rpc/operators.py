@@ -124,18 +124,16 @@ class Operators:
         return pb.DrainReply()
 
     def drain_slow(self, term: Term, status: JobStatus) -> None:
-        """Follows the verdict's advice on slow links, if a launcher has `--drain-slow`."""
+        """Follows the verdict's advice on slow links, if a launcher has `--drain-slow`. To end the
+        island's round first would take one more of the exchanges that it is drained for."""
         if not self._drains_slow:
             return
         present = {peer.info.island for peer in status.peers if peer.state == "member"}
         hosts = {name for name in present if term.machine.holds_alone(name)}
         hosts |= {name for one in self._launchers if one.is_local for name in one.islands}
         for island, why in self._health.islands_to_drain(hosts | self._options.own_islands).items():
-            if self._health.is_choked(island):
-                self._health.dismiss(island)
-                term.post(DrainRequested(island=island, message=why, at_once=True))
-            elif island in present:
-                term.post(DrainRequested(island=island, message=why))
+            self._health.dismiss(island)
+            term.post(DrainRequested(island=island, message=why, at_once=True))
 
     async def kill(self, request: pb.KillRequest, context: Any) -> pb.KillReply:
         term = await self._trust.term_for(context, Role.OPERATOR, Role.COORDINATOR)

@@ -118,7 +118,6 @@ def test_a_site_is_drained_while_it_is_away_after_a_slow_and_an_interrupted_exch
     job.expel()
     job.end_rounds(4)
     assert [*job.drained()] == [SITE]
-    assert job.health.is_choked(SITE)
     assert job.drained()[SITE].startswith("--drain-slow: its link has 0.18 Mbit/s")
     needed_mbit = float(job.drained()[SITE].rpartition("it would need ")[2].split()[0])
     assert 8e-6 * THIN < needed_mbit < 8e-6 * LINE
