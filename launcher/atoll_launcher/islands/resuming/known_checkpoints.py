@@ -52,7 +52,8 @@ class HostMemory(MemoryStore):
         if elsewhere != self.elsewhere:
             self.elsewhere = elsewhere
             with contextlib.suppress(OSError):  # The islands report a disk that fails.
-                other_sites.note_stored_elsewhere(self._root, elsewhere)
+                # This waits for the disk, which is busy with the local checkpoint just now.
+                await asyncio.to_thread(other_sites.note_stored_elsewhere, self._root, elsewhere)
 
     async def keep(self, history: str) -> None:
         await super().keep(history)

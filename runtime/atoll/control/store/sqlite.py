@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+import threading
+from functools import partial
 from pathlib import Path
 
 from atoll.control.membership.events import CoordinatorSnapshot
@@ -11,6 +13,7 @@ from atoll.control.store import StoreUnavailable
 from atoll.control.store.encode import from_json, to_json
 from atoll.control.store.memory import MemoryStore
 from atoll.errors import ConfigError
+from atoll.system.tasks import off_loop
 
 APPLICATION_ID = 0x41544F4C  # "ATOL", in the header of the file
 FORMAT = 1
@@ -25,7 +28,8 @@ class SqliteStore(MemoryStore):
 
     No epoch may be issued twice. The store therefore locks the file against other processes while
     it is open, and `save` returns only when the snapshot is on disk. The kernel releases the lock
-    when the process dies.
+    when the process dies. Writes leave the loop, since a disk that takes a checkpoint may hold them
+    for longer than peers wait for the answer to a ping.
     """
 
     def __init__(self, path: Path) -> None:
@@ -34,11 +38,14 @@ class SqliteStore(MemoryStore):
         super().__init__()
         self.where = f"sqlite:{path}"
         self._path = path
+        self._writing = threading.Lock()
         try:
             with contextlib.suppress(OSError):  # It exists, or SQLite will say what is wrong.
                 if str(path) != ":memory:":
                     path.touch(mode=PRIVATE, exist_ok=False)
-            self._connection = sqlite3.connect(path, isolation_level=None, timeout=LOCK_WAIT_S)
+            self._connection = sqlite3.connect(
+                path, isolation_level=None, timeout=LOCK_WAIT_S, check_same_thread=False
+            )
             self._prepare()
         except sqlite3.Error as error:
             if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_BUSY:
@@ -53,7 +60,7 @@ class SqliteStore(MemoryStore):
 
     async def keep(self, history: str) -> None:
         with contextlib.suppress(sqlite3.Error):  # for example, a full disk
-            self._put("history", "text", history)
+            await off_loop(partial(self._put, "history", "text", history))
 
     async def kept(self) -> str:
         try:
@@ -74,15 +81,18 @@ class SqliteStore(MemoryStore):
 
     async def save(self, snapshot: CoordinatorSnapshot) -> None:
         try:
-            self._put("coordinator", "state", to_json(snapshot))
+            await off_loop(partial(self._put, "coordinator", "state", to_json(snapshot)))
         except sqlite3.Error as error:
             raise StoreUnavailable(f"{self._path} cannot be written: {error}") from error
 
     async def close(self) -> None:
-        self._connection.close()
+        with self._writing:
+            self._connection.close()
 
     def _put(self, table: str, column: str, text: str) -> None:
-        self._connection.execute(f"REPLACE INTO {table} (one, {column}) VALUES (1, ?)", (text,))
+        statement = f"REPLACE INTO {table} (one, {column}) VALUES (1, ?)"
+        with self._writing:
+            self._connection.execute(statement, (text,))
 
     def _prepare(self) -> None:
         execute = self._connection.execute
