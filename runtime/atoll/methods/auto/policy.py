@@ -706,8 +706,7 @@ def exchange_steps(memory: Mapping[str, Any], codec: str | None, *, at_best: boo
     """Returns the duration of an exchange in the fastest island's steps, or 0 if it is unknown.
 
     A codec with more bits than the timed one is assumed to take longer in proportion, and one with
-    fewer bits just as long. The first exchanges warm up and share their link with probes. So until
-    the history is full, and with `at_best`, the fastest exchange counts, and otherwise the median.
+    fewer bits just as long. The median exchange counts, or with `at_best` the fastest.
     """
     step_s = _fastest_step_s(memory)
     exchanges_s = [
@@ -716,8 +715,7 @@ def exchange_steps(memory: Mapping[str, Any], codec: str | None, *, at_best: boo
     ]
     if not exchanges_s or not step_s:
         return 0.0
-    takes_fastest = at_best or len(exchanges_s) < HISTORY
-    exchange_s = min(exchanges_s) if takes_fastest else median_low(exchanges_s)
+    exchange_s = min(exchanges_s) if at_best else median_low(exchanges_s)
     return float(exchange_s / step_s)
 
 
