@@ -94,7 +94,9 @@ class TrainerCounts:
         processes = trainer.args.world_size
         sums = self._sums()
         loss, flos, tokens = self._mean_over_processes(
-            trainer._tr_loss - self._loss_before, trainer.current_flos, targets or 0
+            trainer._tr_loss - self._loss_before,
+            trainer.current_flos,
+            0 if targets is None else targets,
         )
         added = {name: value - self._sums_before[name] for name, value in sums.items()}
         added["flos"] += flos * processes  # The Trainer's total still lacks these.
@@ -179,10 +181,11 @@ class TrainerCounts:
         }
 
     def _mean_over_processes(self, *values: torch.Tensor | float) -> list[float]:
-        """Returns each value's mean over the island's processes, in one collective."""
+        """Returns each value's mean over the island's processes, in one collective and one wait for
+        the device."""
         trainer = self._trainer
-        device = trainer.args.device
-        scalars = [torch.as_tensor(value, device=device).double().mean() for value in values]
+        means = [torch.as_tensor(value).double().mean() for value in values]
+        scalars = [mean.to(trainer.args.device, non_blocking=True) for mean in means]
         return list(trainer.accelerator.reduce(torch.stack(scalars), "mean").tolist())
 
 
