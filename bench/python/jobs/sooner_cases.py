@@ -9,6 +9,7 @@ from pathlib import Path
 
 ROUND_TRIP_MS, CONGESTION = 80, "cubic"
 _BATCH, _HELD_OUT = 32, 0.05
+CORES = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +87,7 @@ class Case:
     """One run. With one site, that is the recipe without atoll. The last site `is_slow`, at a third
     of the speed, or `is_killed` after a third of the steps. Or it `has_thin_uplink`, and the job
     has --drain-slow. Sites that `are_mixed` have `MIXED_SPEEDS`. With `has_churn`, a random site is
-    killed again and again."""
+    killed again and again. A case that `is_stretched` has a core's worth for each site."""
 
     recipe: Recipe
     sites: int = 1
@@ -96,13 +97,21 @@ class Case:
     has_churn: bool = False
     has_thin_uplink: bool = False
     is_ddp: bool = False
+    is_stretched: bool = False
 
     @property
     def name(self) -> str:
         marks = {"slow": self.is_slow, "kill": self.is_killed, "mixed": self.are_mixed}
         marks |= {"churn": self.has_churn, "uplink": self.has_thin_uplink, "ddp": self.is_ddp}
+        marks["stretched"] = self.is_stretched
         sites = "alone" if self.sites == 1 else str(self.sites)
         return "-".join([self.recipe.name, sites, *(mark for mark in marks if marks[mark])])
+
+    @property
+    def stretch(self) -> float:
+        """Steps, transfers and round trips take so many times as long, and the run's times are
+        divided by that. Only the cores keep their speed."""
+        return self.sites / CORES if self.is_stretched else 1.0
 
     @property
     def speeds(self) -> list[float]:
@@ -140,8 +149,10 @@ JOBS = [
     *(Case(recipe=NIGHT, sites=sites) for sites in SITES),
     Case(recipe=EVALUATED, sites=8, is_killed=True),
     *(Case(recipe=LORA, sites=sites) for sites in SITES),
+    Case(recipe=LORA, sites=8, is_stretched=True),
     Case(recipe=LORA, sites=4, is_slow=True),
     *(Case(recipe=WEIGHTS, sites=sites) for sites in SITES),
+    Case(recipe=WEIGHTS, sites=8, is_stretched=True),
     *(Case(recipe=recipe, sites=2) for recipe in (SMOLLM2, LONG_ROWS)),
 ]
 UNEQUAL = {
@@ -157,7 +168,11 @@ ALL_JOBS = [*JOBS, *UNEQUAL]
 CASES = [
     *dict.fromkeys(job.alone for job in ALL_JOBS),
     *ALL_JOBS,
-    *(replace(job, is_ddp=True) for job in JOBS if job.recipe.layers and not job.is_killed),
+    *(
+        replace(job, is_ddp=True)
+        for job in JOBS
+        if job.recipe.layers and not (job.is_killed or job.is_stretched)
+    ),
 ]
 
 

@@ -183,6 +183,7 @@ def _table(titles: str, rows: list[list[str]]) -> str:
 
 def _names(case: Case) -> list[str]:
     mishap = ", one slow" * case.is_slow + ", one killed" * case.is_killed
+    mishap += ", a core each" * case.is_stretched
     return [_TITLES[case.recipe], f"{case.sites}{mishap}"]
 
 

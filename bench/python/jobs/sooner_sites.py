@@ -129,7 +129,7 @@ class Sites:
 
     def _start(self, site: int, launcher: list[str], variables: dict[str, str]) -> None:
         case, command = self._case, [*launcher, *self._command]
-        variables = variables | {"SOONER_SLOWER": str(1 / case.speeds[site])}
+        variables = variables | {"SOONER_SLOWER": str(case.stretch / case.speeds[site])}
         if case.is_killed and site == case.sites - 1:
             variables["SOONER_KILL_AT"] = str(case.recipe.steps // 3)
         if not case.recipe.layers:  # A site that computes has one core, for its launcher too.
@@ -236,25 +236,39 @@ def network_of(case: Case) -> Profile:
     return network
 
 
+def stretched(network: Profile, by: float) -> Profile:
+    """Returns the network on which everything takes so many times as long."""
+    hosts = [
+        replace(x, up_mbit=x.up_mbit / by, down_mbit=x.down_mbit / by, queue_ms=x.queue_ms * by)
+        for x in network.hosts
+    ]
+    links = {
+        pair: replace(x, rate_mbit=x.rate_mbit / by, delay_ms=x.delay_ms * by)
+        for pair, x in network.links.items()
+    }
+    return replace(network, hosts=tuple(hosts), links=links)
+
+
 def measure(case: Case, folder: Path) -> Result:
     """Raises CaseFailed, or LabError if this machine cannot emulate a network."""
-    network = network_of(case)
+    network = stretched(network_of(case), case.stretch)
     with Lab.start(network, congestion=CONGESTION) as lab, contextlib.ExitStack() as stack:
         sites = Sites(lab, case, folder)
         stack.callback(sites.stop)
         began_s = time.time()
         sites.start()
         sites.wait()
-        exit_s = time.time() - began_s
+        exit_s = (time.time() - began_s) / case.stretch
 
     times: dict[tuple[str, int], list[float]] = {}
     for path in folder.glob("*/times"):
         notes = [*map(str.split, path.read_text().splitlines())]
         # A restarted process is ready a second time, which does not count.
         for key, at_s in {(what, int(step)): at_s for what, step, at_s in notes[::-1]}.items():
-            times.setdefault(key, []).append(round(float(at_s) - began_s, 2))
+            times.setdefault(key, []).append(round((float(at_s) - began_s) / case.stretch, 2))
     ready_s = max(times.get(("ready", 0), [0.0]))
     _check(case, sites, saved=len(times.get(("saved", case.recipe.steps), ())))
+    trained_from_s = began_s + ready_s * case.stretch
     git = ["git", "-C", str(ROOT), "describe", "--always", "--exclude=*"]
     return Result(
         steps=case.recipe.steps,
@@ -266,7 +280,7 @@ def measure(case: Case, folder: Path) -> Result:
         kills=sites.kills,
         choice="".join(event["message"] for event in sites.events("choice")[-1:]),
         commit=subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip(),
-        load=round(statistics.fmean(x for at_s, x in sites.loads if at_s > began_s + ready_s), 1),
+        load=round(statistics.fmean(x for at_s, x in sites.loads if at_s > trained_from_s), 1),
     )
 
 
