@@ -8,7 +8,7 @@ An island that is expelled before it ends two rounds is judged by `chokes`.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median, median_high
@@ -253,15 +253,27 @@ def _uplinks(
     caps: Mapping[str, float],
 ) -> Iterator[Uplink]:
     """A link is as fast as its best link, in the slower direction. A probe gets only a share of a
-    busy link, so it is also at least as fast as the exchanges show."""
+    busy link, so it is also at least as fast as the exchanges show.
+
+    Exchanges may leave an island time to probe only one partner, and that may be the slow one. So
+    a direction can be slow only by the figures of two, unless the job has no more.
+    """
     islands = {peer.info.id: peer.info.island for peer in peers}
     rtt_s: dict[str, float] = {}
+    pairs: set[tuple[str, str]] = set()
     for (one, other), link in figures.items():
         if one in islands and other in islands:
+            pairs.add((islands[one], islands[other]))
             rtt_s[islands[one]] = min(rtt_s.get(islands[one], math.inf), link.rtt_s)
     up, down = bandwidths((peer.info for peer in peers), figures)
     work = {name: max(one.shares[name] for one in rounds) for name in rounds[-1].shares}
-    for name, probed in sorted((up & down).items()):
+    receivers = Counter(one for one, other in pairs if one != other)
+    senders = Counter(other for one, other in pairs if one != other)
+    least_partners = min(2, len(work) - 1)
+    for name in sorted(up & down):
+        directions = (up[name], receivers[name]), (down[name], senders[name])
+        known = [rate for rate, partners in directions if partners >= least_partners]
+        probed = min(known, default=max(up[name], down[name]))
         shown = median(one.sent_bytes[name] / one.exchange_s for one in rounds)
         own = [peer.report or Report() for peer in peers if peer.info.island == name]
         yield Uplink(

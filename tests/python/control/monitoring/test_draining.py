@@ -61,8 +61,9 @@ class Run:
         return replace(self, sites=self.sites - 1, part=1.0)
 
 
-def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, **fields):
-    """Yields the coordinator's `Health` after each round. Probes add `slowed` exchanges to it."""
+def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, stuck="", **fields):
+    """Yields the coordinator's `Health` after each round. Probes add `slowed` exchanges to it. The
+    site that is `stuck` has probed only the slow one, whose full uplink has delayed its answers."""
     health, now_s, rounds = Health(), 1.8e9, [*run.rounds()]
     infos = [
         PeerInfo(id=bytes([n]), island=f"site-{n}", order=n, endpoints=()) for n in range(run.sites)
@@ -70,9 +71,11 @@ def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, **fields):
     health.is_probing, part = bool(slowed), probed or run.part
     health.probed.figures = {
         (one.id, other.id): LinkFigures(
-            rate_bytes_per_s=125e3 * run.mbit * (1 if one.order else part), rtt_s=RTT_S
+            rate_bytes_per_s=125e3 * run.mbit * (part if one.island in (SLOW, stuck) else 1),
+            rtt_s=RTT_S,
         )
         for one, other in permutations(infos, 2)
+        if one.island != stuck or other.island == SLOW
     }
     fields = {"shares_data": True} | fields
     report = Report(phase="training", spent_joining_s=1.0, total_steps=run.steps, **fields)
@@ -140,6 +143,11 @@ def test_the_reason_names_a_bandwidth_with_which_the_site_would_pay():
     needed = float(reasons[SLOW].rpartition("it would need ")[2].split()[0])
     assert Run(part=needed / 15).step_s == pytest.approx(Run().without.step_s, rel=0.25)
     assert drained(Run(part=needed / 15))[0] == math.inf
+
+
+def test_a_site_that_has_probed_only_the_slow_one_is_not_taken_for_slow():
+    at, reasons = drained(Run(), stuck="site-1", hosts={"site-1"})
+    assert (at, [*reasons]) == (2, [SLOW])
 
 
 def test_the_job_waits_for_several_fragments():
