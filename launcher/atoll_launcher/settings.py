@@ -105,8 +105,8 @@ class RunSettings(RelaySettings):
     job: str | None = setting(None, "Name of the job; not set: the script's, or the joined job's.")
     method: str | None = setting(
         None,
-        "Method for a Transformers, TRL or Lightning trainer that does not join by itself, such as "
-        "DiLoCo; not set: Auto.",
+        "Method for a Transformers, TRL or Lightning trainer or for on_island, unless the script "
+        "names one, such as DiLoCo; not set: Auto.",
         check=parse_method,
     )
     method_options: str | None = setting(
