@@ -11,7 +11,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import median, median_high
+from statistics import median, median_high, median_low
 
 from atoll.control.membership.events import JobStatus, PeerStatus
 from atoll.control.membership.messages import PeerId, Report
@@ -274,7 +274,7 @@ def _uplinks(
         directions = (up[name], receivers[name]), (down[name], senders[name])
         known = [rate for rate, partners in directions if partners >= least_partners]
         probed = min(known, default=max(up[name], down[name]))
-        shown = median(one.sent_bytes[name] / one.exchange_s for one in rounds)
+        shown = median_low(one.sent_bytes[name] / one.exchange_s for one in rounds)
         own = [peer.report or Report() for peer in peers if peer.info.island == name]
         yield Uplink(
             island=name,

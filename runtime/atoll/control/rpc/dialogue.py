@@ -17,6 +17,8 @@ import grpc
 
 from atoll.system.tasks import running
 
+_EOF = grpc.aio.EOF  # type: ignore[attr-defined]
+
 
 class Dialogue:
     """The asking end. `begin` opens a call, such as a stub's `Poll`."""
@@ -43,7 +45,7 @@ class Dialogue:
         except BaseException:
             self.close()  # A late answer would pass for that to the next question.
             raise
-        return None if answer is grpc.aio.EOF else answer
+        return None if answer is _EOF else answer
 
     def close(self) -> None:
         if self._call is not None:
@@ -60,7 +62,7 @@ def answering(
         while True:
             async with running(context.read(), has_stopped.wait()) as (reading, stopping):
                 await asyncio.wait([reading, stopping], return_when=asyncio.FIRST_COMPLETED)
-                if not reading.done() or reading.result() is grpc.aio.EOF:
+                if not reading.done() or reading.result() is _EOF:
                     return
             await context.write(await answer(reading.result(), context))
 

@@ -61,9 +61,9 @@ class Run:
         return replace(self, sites=self.sites - 1, part=1.0)
 
 
-def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, stuck="", **fields):
-    """Yields the coordinator's `Health` after each round. Probes add `slowed` exchanges to it. The
-    site that is `stuck` has probed only the slow one, whose full uplink has delayed its answers."""
+def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, stuck="", first_bytes=0, **fields):
+    """Yields the coordinator's `Health` after each round. Probes add `slowed` exchanges to it, and
+    `first_bytes` to the first round. The site that is `stuck` has probed only the slow one."""
     health, now_s, rounds = Health(), 1.8e9, [*run.rounds()]
     infos = [
         PeerInfo(id=bytes([n]), island=f"site-{n}", order=n, endpoints=()) for n in range(run.sites)
@@ -98,7 +98,7 @@ def watch(run, *, probed=None, slowed=0.0, ops=FRAGMENTS, stuck="", **fields):
             exchange_s=run.exchange_s * exchanged + probes_s,
             exchanges_s=(1.0,) * math.ceil(ops * exchanged),
             chosen_steps=0 if run.fixed else steps,
-            sent_bytes=int(report.sent_bytes + BYTES * exchanged),
+            sent_bytes=int((report.sent_bytes or first_bytes) + BYTES * exchanged),
             spent_steps_s=report.spent_steps_s + steps_s,
             spent_waiting_s=report.spent_waiting_s + wait_s,
         )
@@ -148,6 +148,12 @@ def test_the_reason_names_a_bandwidth_with_which_the_site_would_pay():
 def test_a_site_that_has_probed_only_the_slow_one_is_not_taken_for_slow():
     at, reasons = drained(Run(), stuck="site-1", hosts={"site-1"})
     assert (at, [*reasons]) == (2, [SLOW])
+
+
+def test_what_else_the_first_round_has_sent_does_not_make_the_slow_link_seem_faster():
+    at, reasons = drained(Run(), slowed=1.0, first_bytes=4 * BYTES / FRAGMENTS)
+    assert at == 2
+    assert reasons[SLOW].startswith("--drain-slow: its link has 0.75 Mbit/s")
 
 
 def test_the_job_waits_for_several_fragments():
