@@ -48,6 +48,7 @@ _RELEASES = dict.fromkeys(
     ["7c6f5c33", "856bd265", "8693bc86", "a1f3290f", "c4f2ff14", "e6b978fe"], "release 0.10"
 )
 """The release of each commit that an earlier release's results name."""
+_THIS_VERSION = "this version, on slow cores"
 
 
 def _figures(recipe: Recipe) -> str:
@@ -85,8 +86,13 @@ the steps, and its launcher starts it again.
 Times run from the moment at which the last site's Trainer exists to the last process's exit. The
 run *alone* takes {ALONE_STEPS} steps. Its others count like the fastest of those, and its
 evaluations by their sleep. The *forecast* is that of `atoll plan`, from a rehearsal of the script
-and the link's figures; `sooner_forecast.py` has the commands. The *load* is the machine's mean load
-average, the run included.
+and the link's figures; `sooner_forecast.py` has the commands. It has the script's imports and its
+joining only as one figure, so the joining is taken from the run. The *load* is the machine's mean
+load average, the run included.
+
+Eight sites fill the machine's two cores. The rows with *a core each* show what that costs: their
+steps, transfers and round trips take four times as long, and their times are divided by four.
+atoll's own timers and heartbeats keep their pace.
 
 {{paced}}
 *DDP* is the same script with torch's `DistributedDataParallel` over gloo, on the same links, in the
@@ -189,7 +195,10 @@ def _names(case: Case) -> list[str]:
 
 def _compared(job: Case, run: Result, folder: Path) -> list[str]:
     one_s, told_s = alone_s(folder, job, run.steps), stored_forecasts(folder).get(job.name)
-    told = "" if told_s is None else f"{told_s:.0f} s, {100 * (told_s / run.seconds - 1):+.0f} %"
+    told = ""
+    if told_s is not None:
+        told_s += run.first_step_s - run.ready_s
+        told = f"{told_s:.0f} s, {100 * (told_s / run.seconds - 1):+.0f} %"
     sooner = f"**{one_s / run.seconds:.2f}**"
     return [f"{one_s:.0f} s", f"{run.seconds:.0f} s", told, sooner, f"{run.load:g}"]
 
@@ -210,12 +219,13 @@ def _parts_row(job: Case, run: Result) -> list[str]:
 
 def _conditions(runs: dict[Case, Result]) -> str:
     text = "Each figure is a single run. One machine with two cores ran all sites and the emulator."
-    text += " Slower cores give lower figures, most of all with eight sites."
     text += " The load includes any other work beside a run, also that of a lower priority."
-    if runs:
-        versions = {_RELEASES.get(run.commit, f"commit {run.commit}") for run in runs.values()}
-        text += f" The jobs ran with {', '.join(sorted(versions))}."
-    paragraphs = [text]
+    text += " The cores' speed varies twofold from day to day, and slower ones give lower figures,"
+    text += " most of all with eight sites."
+    names: dict[str, list[str]] = {}
+    for job, run in runs.items():
+        names.setdefault(_RELEASES.get(run.commit, _THIS_VERSION), []).append(f"`{job.name}`")
+    paragraphs = [text, *(f"With {version}: {', '.join(own)}." for version, own in names.items())]
     if missing := [f"`{job.name}`" for job in ALL_JOBS if job not in runs]:
         paragraphs.append(f"These have not been run: {', '.join(missing)}.")
     return "\n\n".join(textwrap.fill(one, 100, break_on_hyphens=False) for one in paragraphs)

@@ -14,7 +14,7 @@ sys.path.append(str(ROOT / "bench/python/jobs"))
 from sooner_cases import CASES, Result  # noqa: E402
 from sooner_page import page  # noqa: E402
 from sooner_picture import bars_of, draw, lines_of  # noqa: E402
-from sooner_sites import RECIPE  # noqa: E402
+from sooner_sites import RECIPE, network_of, stretched  # noqa: E402
 from wan_lab import why_not  # noqa: E402
 
 pytestmark = pytest.mark.timed
@@ -36,7 +36,7 @@ def test_the_page_compares_a_job_with_the_run_alone_and_with_ddp(tmp_path):
     store(tmp_path, "weights-4", [1] * 24, exit_s=40)  # It has no run alone to compare with.
     (tmp_path / "forecasts.json").write_text('{"lora-4-slow": 47.0}')
     text = page(tmp_path)
-    assert "| 4, one slow | 100 s | 50 s | 47 s, -6 % | **2.00** | 1 | 120 s | 0.83 |" in text
+    assert "| 4, one slow | 100 s | 50 s | 49 s, -2 % | **2.00** | 1 | 120 s | 0.83 |" in text
     assert "| LoRA | 4, one slow | 2.0 s | 17.5 s | 1.50 s | 5.0 s | 1.0 s | 5.0 s |" in text
     assert "| all weights | 4 |" not in text
     assert "`weights-4`" in text.partition("have not been run:")[2]
@@ -57,6 +57,13 @@ def test_unequal_sites_stand_beside_the_sum_of_their_speeds(tmp_path):
     store(tmp_path, "accumulated-8-uplink", [1.2] * 200, exit_s=258)
     assert [*bars_of(tmp_path).values()] == [(5, 5.5), (6.4, 7)]
     assert "two at 1/4 | 5.5 | 1600 s | 320 s |  | **5.00** | 1 |" in page(tmp_path)
+
+
+def test_a_stretched_network_is_slower_in_everything():
+    case = next(case for case in CASES if case.name == "lora-8-stretched")
+    network = stretched(network_of(case), case.stretch)
+    assert {(x.up_mbit, x.down_mbit, x.queue_ms) for x in network.hosts} == {(5, 5, 400)}
+    assert {link.delay_ms for link in network.links.values()} == {160}
 
 
 def test_the_published_page_is_that_of_the_published_results():
