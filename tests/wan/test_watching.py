@@ -267,7 +267,7 @@ def test_any_site_may_have_the_job_drain_a_slow_link(tmp_path):
         until(lambda: " 3 islands " in log(HOST).partition("attic left")[2], "the others' view")
         before = len(log(HOST))
         until(lambda: re.search(r"round \d+ .* 3 islands", log(HOST)[before:]), "their next round")
-        assert [one.poll() for one in (*others, attic)] == [None, None, None, 0]
+        assert [one.poll() for one in (*others, attic)] == [None, None, None, 143]
     print(log("attic"))
     assert re.search(r"--drain-slow: its link has [\d.]+ Mbit/s.* it would need", log("attic"))
     assert "attic is not started again" in log("attic")
@@ -287,7 +287,7 @@ def test_a_site_that_is_expelled_for_its_thin_uplink_is_drained(tmp_path):
         until(lambda: attic.poll() is not None, "attic's end", patience_s=300)
         before = len(log(HOST))
         until(lambda: re.search(r"round \d+ .* 3 islands", log(HOST)[before:]), "their next round")
-        assert [one.poll() for one in (*others, attic)] == [None, None, None, 0]
+        assert [one.poll() for one in (*others, attic)] == [None, None, None, 143]
     print(log(HOST), log("attic"))
     assert re.search(r"--drain-slow: its link has 0\.\d+ Mbit/s.* it would need", log("attic"))
     assert "attic is not started again" in log("attic")
