@@ -47,8 +47,10 @@ _FIRST_STEPS = 10
 _RELEASES = dict.fromkeys(
     ["7c6f5c33", "856bd265", "8693bc86", "a1f3290f", "c4f2ff14", "e6b978fe"], "release 0.10"
 )
-"""The release of each commit that an earlier release's results name."""
-_THIS_VERSION = "this version, on slow cores"
+_RELEASES |= dict.fromkeys(
+    ["07367282", "433cd767", "b224bfc3", "cceb8bb3", "d5af7314"], "code after 0.10, on slow cores"
+)
+"""What the page calls the commits that the stored results name."""
 
 
 def _figures(recipe: Recipe) -> str:
@@ -224,7 +226,8 @@ def _conditions(runs: dict[Case, Result]) -> str:
     text += " most of all with eight sites."
     names: dict[str, list[str]] = {}
     for job, run in runs.items():
-        names.setdefault(_RELEASES.get(run.commit, _THIS_VERSION), []).append(f"`{job.name}`")
+        version = _RELEASES.get(run.commit, f"commit {run.commit}")
+        names.setdefault(version, []).append(f"`{job.name}`")
     paragraphs = [text, *(f"With {version}: {', '.join(own)}." for version, own in names.items())]
     if missing := [f"`{job.name}`" for job in ALL_JOBS if job not in runs]:
         paragraphs.append(f"These have not been run: {', '.join(missing)}.")
