@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from dataclasses import dataclass
 from typing import Any
 
 import losses
 from losses import Losses, above_text, is_within, losses_of
 from measured import OutOfTime, Record, Rows
-from paper import Goal, table
+from paper import Goal
 
 WIDTH, RATE, FINE_TUNING_RATE = 48, 0.005, 0.001
 DELAY_S, SLOW_BYTES_PER_S = 4e-4, 6e6
 """A step takes 1 ms on the host's clock, and a message takes two such delays."""
 SHORT, LONG = 200, 3000
 GOAL = 2
-SETTING = f"""The runs *without arguments* use the loop of the porting guide, whose islands divide
-the batch, and a wider GPT of 69,000 parameters on which no rule was fitted. The fine-tune begins
-with a model that has read the three kinds of code, and trains its attention on English. Nothing is
-tuned: all methods have a learning rate of {RATE}, or {FINE_TUNING_RATE} in the fine-tune. A round
-trip takes {4 * DELAY_S / 1e-3:g} steps, and the bandwidth has no limit. On the *slow link*, the
-model needs {69_120 * 4 / SLOW_BYTES_PER_S / 1e-3:.0f} steps in fp32."""
+SETTING = f"""The runs *without arguments* have one seed, and a GPT of 69,000 parameters on which no
+rule was fitted. They pretrain it and fine-tune it, on 2 and 4 islands, for {SHORT} and {LONG:,}
+steps. A round trip takes {4 * DELAY_S / 1e-3:g} steps. One more run has a link on which the model
+needs {69_120 * 4 / SLOW_BYTES_PER_S / 1e-3:.0f} steps in fp32."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,36 +95,13 @@ def _above_auto(rows: Rows, method: str, cell: Cell) -> float:
     return losses_in(rows, method, cell).above(losses_in(rows, "Auto", cell))
 
 
-def goals(rows: Rows, method: str) -> list[Goal]:
-    """Returns a row for each task, with the figure of every cell, and one for the slow link."""
-    groups = {
-        "a pretraining": [cell for cell in CELLS if not cell.fine_tunes],
-        "a fine-tune": [cell for cell in CELLS if cell.fine_tunes],
-        "a pretraining on a slow link": [SLOW],
-    }
-    found = []
-    for task, cells in groups.items():
-        percents = [_above_auto(rows, method, cell) for cell in cells]
-        figures = (
-            f"{cell.islands} islands, {cell.steps:,} steps: {above_text(percent)}"
-            for cell, percent in zip(cells, percents, strict=True)
-        )
-        found.append(
-            Goal(
-                what=f"without arguments: loss of {task}, beside `Auto`'s",
-                goal=f"within {GOAL} %",
-                ours="; ".join(figures),
-                is_met=is_within(GOAL, *percents),
-            )
-        )
-    return found
-
-
-def findings(rows: Rows, method: str) -> str:
-    """Returns the table of all cells."""
-    lines = []
-    for cell in (*CELLS, SLOW):
-        auto, named = losses_in(rows, "Auto", cell), losses_in(rows, method, cell)
-        rounds = f"{auto.rounds} and {named.rounds}" if auto.rounds and named.rounds else ""
-        lines.append((str(cell), str(auto), *named.cells(auto), rounds))
-    return table(("without arguments", "`Auto`", f"`{method}`", "above `Auto`", "rounds"), lines)
+def goal(rows: Rows, method: str) -> Goal:
+    """Returns the range of all cells."""
+    percents = [_above_auto(rows, method, cell) for cell in (*CELLS, SLOW)]
+    found = sorted(percent for percent in percents if not math.isnan(percent)) or [math.nan]
+    return Goal(
+        what=f"without arguments: loss in {len(percents)} runs, beside `Auto`'s",
+        goal=f"within {GOAL} %",
+        ours=f"from {above_text(found[0])} to {above_text(found[-1])}",
+        is_met=is_within(GOAL, *percents),
+    )

@@ -19,11 +19,11 @@ TUNING_SEED, SEEDS = 0, (1, 2)
 RATES = (0.0025, 0.005, 0.01, 0.02, 0.04, 0.08)
 OUTER_RATES = (0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0)
 OUTER_MOMENTUM = 0.9
-SETTING = f"""Our GPT has 34,000 parameters, and reads bytes of the installed Python, C++, type
-stubs and English. It trains with AdamW for {ROUNDS} rounds of {ROUND_STEPS} steps, and a step has
-{BATCH} sequences of 32 bytes on all islands together. Sessions, methods and codecs are the shipped
-ones, but run in one process on the tests' host in memory, which replaces the sockets and the
-clock. Other installed packages give another text, and so slightly other losses."""
+SETTING = f"""Our GPT has 34,000 parameters, and reads bytes of the installed code and English, so
+other packages give slightly other losses. It trains for {ROUNDS} rounds of {ROUND_STEPS} steps,
+each of {BATCH} sequences of 32 bytes on all islands together. The shipped methods run in one
+process, on the tests' host in memory. A loss is the mean of {len(SEEDS)} seeds, and *tuned*
+learning rates were chosen with a third."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,13 +118,9 @@ def tuned_diloco(record: Record, islands: int) -> Arm:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Losses:
-    """An arm's held-out losses with the reported seeds, and its settings. Without a seed, its
-    figures are NaN."""
+    """An arm's held-out losses with the reported seeds. Without a seed, its figures are NaN."""
 
     by_seed: list[float]
-    lr: float
-    options: dict[str, Any]
-    rounds: int
 
     @property
     def mean(self) -> float:
@@ -133,19 +129,6 @@ class Losses:
     def above(self, other: Losses) -> float:
         """Returns by how many per cent the mean exceeds the other's."""
         return 100 * (self.mean / other.mean - 1)
-
-    def cells(self, base: Losses) -> tuple[str, str]:
-        """Returns the loss, and how far it is above `base`, for a table."""
-        percent = self.above(base)
-        return str(self), "" if math.isnan(percent) else f"{percent:+.1f} %"
-
-    def __str__(self) -> str:
-        if not self.by_seed:
-            return "not run"
-        if len(self.by_seed) == 1:
-            return f"{self.mean:.3f} (1 seed)"
-        spread = f"{min(self.by_seed):.3f} to {max(self.by_seed):.3f}"
-        return f"{self.mean:.3f} ({len(self.by_seed)} seeds, {spread})"
 
 
 def losses_of(rows: Rows, *, having: Mapping[str, Any] | None = None, **settings: Any) -> Losses:
@@ -157,14 +140,7 @@ def losses_of(rows: Rows, *, having: Mapping[str, Any] | None = None, **settings
         if row["settings"]["seed"] != TUNING_SEED
         and all(row["settings"]["options"].get(name) == value for name, value in wanted)
     ]
-    if not found:
-        return Losses(by_seed=[], lr=math.nan, options={}, rounds=0)
-    return Losses(
-        by_seed=[row["result"]["loss"] for row in found],
-        lr=found[0]["settings"]["lr"],
-        options=found[0]["settings"]["options"],
-        rounds=min(row["result"]["rounds"] for row in found),
-    )
+    return Losses(by_seed=[row["result"]["loss"] for row in found])
 
 
 def is_within(limit: float, *percents: float) -> bool | None:

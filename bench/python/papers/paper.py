@@ -12,7 +12,7 @@ The command finds every `paper_NAME.py` in this folder, and reads its `PAPER`:
     def _write(parts: Parts) -> Section:                   # from the records alone
         seconds = median(one["seconds"] for one in parts["recovery"].results(workers=8))
         goal = Goal(what="recovery", goal="under 1 s", ours=f"{seconds:.2f} s", is_met=seconds < 1)
-        return Section(claim="...", goals=[goal], findings=["...", table(...)], setting=["..."])
+        return Section(claim="...", goals=[goal], findings=["..."], setting=["..."])
 
     def _draw(parts: Parts, figure: Figure) -> None:
         figure.subplots().bar(...)
@@ -30,7 +30,7 @@ import from `FOLDERS`, and raises `CannotMeasure` if the machine lacks what it n
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -75,7 +75,7 @@ class Section:
 
     Attributes:
         claim: What the paper reports, in a paragraph.
-        findings: The paragraphs and tables below the picture. They name the cause of each miss.
+        findings: The paragraphs below the picture. They name the cause of each miss.
         setting: How our setting differs from the paper's, as the items of a list.
     """
 
@@ -94,10 +94,3 @@ class Paper:
     parts: Mapping[str, Callable[[Record], None]]
     write: Callable[[Parts], Section]
     draw: Callable[[Parts, Figure], None]
-
-
-def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Returns a table in Markdown."""
-    lines = [f"| {' | '.join(row)} |" for row in (titles, *rows)]
-    lines.insert(1, "|---" * len(titles) + "|")
-    return "\n".join(lines)

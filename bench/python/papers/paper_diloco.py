@@ -10,7 +10,7 @@ import defaults
 import losses
 from losses import Losses, above_text, draw_above, is_within, losses_of
 from measured import Record, Rows
-from paper import Goal, Paper, Parts, Section, table
+from paper import Goal, Paper, Parts, Section
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -59,62 +59,47 @@ def _settings(rows: Rows) -> dict[str, dict[str, Losses]]:
 def _write(parts: Parts) -> Section:
     rows = parts["loss"]
     alone, settings = _baseline(rows), _settings(rows)
-    margins = {label: arms["DiLoCo"].above(arms["LocalSGD"]) for label, arms in settings.items()}
-    costs = {label: arms["DiLoCo"].above(alone) for label, arms in settings.items()}
-    lines = [("data parallelism", "", str(alone), "", "", f"{alone.lr:g}", "")]
-    lines += [
-        (
-            method,
-            label,
-            *arm.cells(alone),
-            str(arm.rounds or ""),
-            f"{arm.lr:g}" if arm.by_seed else "",
-            str(arm.options.get("outer_lr", "")),
+    margins = [arms["DiLoCo"].above(arms["LocalSGD"]) for arms in settings.values()]
+    costs = []
+    for islands in ISLANDS:
+        shared, apart = (
+            losses_of(rows, method="DiLoCo", islands=islands, is_apart=is_apart).above(alone)
+            for is_apart in (False, True)
         )
-        for label, arms in settings.items()
-        for method, arm in arms.items()
-    ]
-    titles = ("method", "setting", "held-out loss", "above data parallelism", "rounds")
+        cost = Goal(
+            what=f"tuned: loss on {islands} islands, beside data parallelism's",
+            goal="within 2 %",
+            ours=f"{above_text(shared)}, and {above_text(apart)} with data by site",
+            is_met=is_within(2, shared, apart),
+        )
+        costs.append(cost)
     return Section(
         claim="""On 8 workers, DiLoCo trains as well as fully synchronous training with the same
             total batch, and communicates 500 times less: a perplexity of 15.02 against 15.30. Plain
             averaging does worse than its outer momentum, and data that differs by worker does no
             harm.""",
         goals=[
+            *costs,
             Goal(
-                what="tuned: loss beside LocalSGD's",
+                what="tuned: loss in those four settings, beside LocalSGD's",
                 goal="below it",
-                ours="; ".join(f"{label}: {above_text(one)}" for label, one in margins.items()),
-                is_met=is_within(0, *margins.values()),
+                ours=f"from {above_text(min(margins))} to {above_text(max(margins))}",
+                is_met=is_within(0, *margins),
             ),
-            Goal(
-                what="tuned: loss beside data parallelism's",
-                goal="within 2 %",
-                ours="; ".join(f"{label}: {above_text(one)}" for label, one in costs.items()),
-                is_met=is_within(2, *costs.values()),
-            ),
-            *defaults.goals(parts["defaults"], "DiLoCo"),
+            defaults.goal(parts["defaults"], "DiLoCo"),
         ],
         findings=[
-            table((*titles, "learning rate", "outer learning rate"), lines),
-            """Each loss is the mean over its seeds, which the picture shows as dots. All runs have
-            the same total batch and number of steps. The learning rates were chosen with another
-            seed, on shared data, by walking along a grid until the loss rose: DiLoCo's outer one
-            first, and then each method's inner one. `Auto` gets the one that this chose for data
-            parallelism. As the baseline, data parallelism then shows the best of that rate, its
-            half and its double on the reported seeds.""",
             """Eight islands miss the goal, and so does `Auto`. Each of them has only 64 bytes in a
             step, so its model drifts far from the others' within a round.""",
-            defaults.findings(parts["defaults"], "DiLoCo"),
         ],
         setting=[
-            losses.SETTING,
-            defaults.SETTING,
             """The paper trains 150 M parameters on C4 in rounds of 500 steps, and starts from a
             model that one worker has trained for 24,000 steps. Ours start from random weights.""",
-            """With *data by site*, each of 8 islands reads one kind of text, and each of 2 reads
-            two kinds. The held-out text has all four.""",
-            "One island with the whole batch stands for data parallelism, which computes the same.",
+            losses.SETTING,
+            """One island with the whole batch stands for data parallelism, and shows the best of
+            three learning rates. With *data by site*, each island reads one or two of four kinds of
+            text.""",
+            defaults.SETTING,
         ],
     )
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from measured import Record, Rows
-from paper import ROOT, CannotMeasure, Goal, Paper, Parts, Section, table
+from paper import ROOT, CannotMeasure, Goal, Paper, Parts, Section
 
 if TYPE_CHECKING:
     from elastic_machines import Cluster
@@ -210,32 +210,6 @@ def _ceiling_over(parts: Parts, event: str, mode: str) -> float:
     return float(parts["ceiling"].results(event=event)[0] / _forecast_of(parts, event)[mode])
 
 
-def _ceilings(parts: Parts) -> list[str]:
-    """Returns the paragraphs and the table on the best that any plan could do."""
-    rows = []
-    for event, name in EVENTS.items():
-        forecast = _forecast_of(parts, event)
-        kept = [forecast["compute"], parts["ceiling"].results(event=event)[0], forecast["elastic"]]
-        kept += [_median(parts, "throughput", event, "elastic"), forecast["reroute"]]
-        rows.append([name, *(f"{each:.1%}" for each in kept)])
-    needed = PUBLISHED["reroute"] * _forecast_of(parts, "slow")["reroute"]
-    titles = ["after", "compute left", "ceiling", "atoll, forecast", "atoll, measured"]
-    return [
-        "The *ceiling* is the best of all layouts of four stages, on a simulated clock and with no "
-        "limit on the memory. The search tries every division of the workers and the layers, and "
-        "every *lookahead*: the forward passes by which a worker may run ahead of 1F1B. The "
-        "ceiling can exceed the compute that is left, because unequal stages can fill sooner. The "
-        "ceilings of the ratios above divide it by the baseline's forecast. A measured figure "
-        "above its ceiling shows the noise, which is a few percent.",
-        table([*titles, "rerouting, forecast"], rows),
-        f"With the slow worker, {PUBLISHED['reroute']} times rerouting would be {needed:.0%} of "
-        "the whole island's throughput. Only fewer stages could give that, because they fill "
-        "sooner. "
-        "But an island with the memory for fewer stages would have had them before, and rerouting "
-        "would gain from them too. So that goal is out of reach in this setting.",
-    ]
-
-
 def _goals(parts: Parts) -> list[Goal]:
     goals = []
     for (event, name), (mode, goal) in itertools.product(EVENTS.items(), PUBLISHED.items()):
@@ -260,77 +234,37 @@ def _ratios(kept: dict[str, float]) -> str:
     return " and ".join(f"{kept['elastic'] / kept[mode]:.2f}" for mode in PUBLISHED)
 
 
-def _shapes(parts: Parts) -> list[str]:
-    """Returns the paragraphs and the table on how the ratios depend on the island's shape."""
-    forecast = parts["forecast"]
-    measured = {
-        event: {mode: _median(parts, "throughput", event, mode) for mode in MODES}
-        for event in EVENTS
-    }
-    rows = []
-    for row in forecast.where(event="worker"):
-        shape = {name: row["settings"][name] for name in ("workers", "pipeline")}
-        workers = shape["workers"]
-        island = [str(workers), f"{shape['pipeline']} x {workers // shape['pipeline']}"]
-        if workers == ISLAND["workers"]:
-            rows.append([*island, "measured", *map(_ratios, measured.values())])
-        ratios = [_ratios(forecast.results(event=event, **shape)[0]) for event in EVENTS]
-        rows.append([*island, "forecast", *ratios])
+def _shapes(parts: Parts) -> str:
+    """Says how the ratios depend on the island's shape."""
+    shapes = []
+    for row in parts["forecast"].where(event="worker"):
+        workers, stages = row["settings"]["workers"], row["settings"]["pipeline"]
+        shapes.append(f"{_ratios(row['result'])} for {stages} x {workers // stages}")
     error = max(
-        abs(_forecast_of(parts, event)[mode] / kept[mode] - 1)
-        for event, kept in measured.items()
-        for mode in MODES
+        abs(_forecast_of(parts, event)[mode] / _median(parts, "throughput", event, mode) - 1)
+        for event, mode in itertools.product(EVENTS, MODES)
     )
-    unused = max(1 - one["elastic"] / one["compute"] for one in forecast.results())
-    return [
-        "**The island's shape sets these ratios, and size alone does not raise them.** With D "
-        "replicas, both baselines keep about (D - 1) / D of the throughput after a loss, and atoll "
-        "about the compute that is left. So the ratios grow with the stages, and fall with the "
-        "replicas. Around the slow worker, rerouting keeps at least two thirds. "
-        "Each cell has atoll's throughput over that of rerouting, and over that of "
-        "dropping a replica.",
-        table(["workers", "stages x replicas", "figures", *EVENTS.values()], rows),
-        "A *forecast* is no measurement. It runs the shipped planner's layouts on a simulated "
-        f"clock, without transfers. With eight workers its throughputs are within {error:.0%} of "
-        "the measured ones; no larger island has checked it. The island of 16 has twice the "
-        "machines, layers and micro-batches. "
-        "The rows of 24 and 96 workers have the paper's 96 NPUs, with four or one in a worker. "
-        f"Their {FULL_MODEL['machines']} machines, {FULL_MODEL['layers']} equal layers and four "
-        "micro-batches for each worker are our assumptions. Whole layers and the stalls between "
-        f"unequal stages cost atoll up to {unused:.0%} of the compute that is left.",
-    ]
+    return f"""**The island's shape sets these ratios.** With D replicas, both baselines keep about
+        (D - 1) / D of the throughput, and atoll about the compute that is left. The planner's
+        layouts on a simulated clock give these ratios after a lost worker, by stages and replicas:
+        {"; ".join(shapes)}. Only the first shape was measured, and its throughputs agree within
+        {100 * error:.0f} %."""
 
 
-def _power_cuts(parts: Parts) -> str:
-    rows = []
-    for silence_s in SILENCES_S.values():
-        runs = parts["power"].results(silence_s=silence_s)
-        spans = [sorted(one[name] for one in runs) for name in ("pause_s", "end_s")]
-        texts = [f"{times[0]:.2f} to {times[-1]:.2f} s" for times in spans]
-        restarts = sum(one["restarts"] for one in runs)
-        rows.append([f"{silence_s:g}", str(len(runs)), *texts, str(restarts)])
-    titles = ["`ATOLL_SILENCE_S`", "runs", "pause", "until the step ends", "survivors restarted"]
-    return table(titles, rows)
+def _backups(parts: Parts) -> str:
+    """Says what the backups cost between two machines."""
+    links = parts["links"].results()[0]
+    sent = links[0]["bytes"]
+    costs = ", ".join(
+        f"{1e3 * row['backups_s']:.0f} of {1e3 * row['step_s']:.0f} ms at {row['mbit']} Mbit/s"
+        for row in links
+    )
+    return f"""**Backups** are {sent["prepared"] / 1e6:.1f} of the {sum(sent.values()) / 1e6:.1f} MB
+        that a step sends between two machines of two workers. With TLS, they take {costs}."""
 
 
 def _write(parts: Parts) -> Section:
-    losses = [
-        [
-            EVENTS[event],
-            MODES[mode],
-            f"{_median(parts, 'throughput', event, mode):.0%}",
-            *(f"{_median(parts, ms, event, mode):.0f} ms" for ms in ("pause ms", "recovery ms")),
-        ]
-        for event, mode in itertools.product(("worker", "machine"), MODES)
-    ]
-    slow = rescaled(parts["recovery"]).results(event="slow", mode="elastic")[0]
-    links = parts["links"].results()[0]
-    sent = links[0]["bytes"]
-    on_links = [
-        [f"{row['mbit']} Mbit/s"]
-        + [f"{1e3 * row[name]:.0f} ms" for name in ("step_s", "backups_s", "forecast_s")]
-        for row in links
-    ]
+    slow = parts["recovery"].results(event="slow", mode="elastic")[0]
     settings = parts["recovery"].rows[0]["settings"]
     step_s = _median(parts, "step ms", "worker", "elastic") / 1e3
     return Section(
@@ -339,26 +273,15 @@ def _write(parts: Parts) -> Section:
         "drops a replica. The communicator recovers within a second.",
         goals=_goals(parts),
         findings=[
-            "Throughput is relative to the whole island's fastest step in any run. "
-            "The pause lasts from the kill until all "
-            "survivors compute again. The delay is how much later than usual that step ends, so it "
-            "includes the passes that were lost. A dropped replica shrinks the batch.",
-            table(["after", "strategy", "throughput", "pause", "delay"], losses),
-            f"With one worker {SLOWDOWN:g} times slower, throughput fell to {slow['untreated']:.0%}"
-            f". After {slow['steps']} steps the island had a new plan, and {slow['throughput']:.0%}"
-            ". Rerouting gets the same measurements and the same choice of lookahead, and divides "
-            "the micro-batches by speed.",
-            *_ceilings(parts),
-            *_shapes(parts),
-            "A machine that loses power closes no connection, so the pause is mostly detection. "
-            "The paper's figure covers only the repair of the communicator. The default suits "
-            "the internet, and a LAN can have a shorter time-out. Here the older of two machines "
-            "with two workers each loses its power:",
-            _power_cuts(parts),
-            f"On two machines of two workers with TLS, a step sends {sum(sent.values()) / 1e6:.1f} "
-            f"MB between them, {sent['prepared'] / 1e6:.1f} MB of it for backups. The forecast "
-            "covers all waiting for the link: sums, backups and parameters.",
-            table(["link", "step", "of it for backups", "forecast of all waiting"], on_links),
+            f"""A *ceiling* is the best of all layouts of four stages on a simulated clock, over the
+            baseline's forecast. A figure above it shows the noise. The slow worker takes
+            {SLOWDOWN:g} times as long, and the island had a new plan after {slow["steps"]} steps.
+            A dropped replica shrinks the batch.""",
+            _shapes(parts),
+            """**The pause** lasts until all survivors compute again. A machine that loses power
+            closes no connection, so its pause is mostly detection, which the paper's figure leaves
+            out. The default time-out suits the internet.""",
+            _backups(parts),
         ],
         setting=[
             "Eight worker processes on one computer form four stages, by `pipeline=4`. They have "
@@ -369,8 +292,7 @@ def _write(parts: Parts) -> Section:
             "The baselines are atoll with its planner replaced, not ReCycle and TorchFT. Their "
             "stages are equal. Rerouting lacks ReCycle's split backward pass. No clock is raised.",
             "Each kill and slowdown ran once, at a random moment in the second stage, and a "
-            "step's time is the least of five. "
-            "A sleep that ends late shortens the next ones.",
+            "step's time is the least of five.",
         ],
     )
 

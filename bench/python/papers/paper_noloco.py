@@ -11,7 +11,7 @@ import losses
 import noloco_waits as timed
 from losses import Losses, above_text, draw_above, is_within, losses_of
 from measured import Record, Rows
-from paper import Goal, Paper, Parts, Section, table
+from paper import Goal, Paper, Parts, Section
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -113,28 +113,9 @@ def _of_many(rows: Rows) -> dict[defaults.Cell, tuple[Losses, Losses]]:
     }
 
 
-def _own_step_findings(parts: Parts) -> list[str]:
-    lines = [
-        (str(cell), str(diloco), *noloco.cells(diloco))
-        for cell, (noloco, diloco) in _of_many(parts["many"]).items()
-    ]
-    return [
-        """By default `NoLoCo` takes *its own step*: each island takes Nesterov's step, and averages
-        the result with partners on a hypercube. `beta=0.7` chooses *the paper's step*, in int8 and
-        with a quorum. *The paper's form* has neither.""",
-        defaults.findings(parts["defaults"], "NoLoCo"),
-        table(("both with the rules", "DiLoCo", "NoLoCo", "above DiLoCo's"), lines),
-        f"""Here both methods have rounds of {losses.ROUND_STEPS} steps, and take all else from the
-        rules, which were chosen on another model and seed. The run on 16 islands has 32 sequences
-        in a step. Both rows miss the goal. An island's work needs three or four rounds to reach all
-        others, so the models stay further apart than DiLoCo's. And a swap is applied a step late,
-        or later on a longer link.""",
-    ]
-
-
 def _goals(parts: Parts) -> list[Goal]:
     most = max(parts["wait"].values("islands"))
-    goals = defaults.goals(parts["defaults"], "NoLoCo")
+    goals = [defaults.goal(parts["defaults"], "NoLoCo")]
     for cell, (noloco, diloco) in _of_many(parts["many"]).items():
         goals.append(
             Goal(
@@ -164,52 +145,27 @@ def _goals(parts: Parts) -> list[Goal]:
     return goals
 
 
-def _wait_findings(rows: Rows) -> list[str]:
-    counts = rows.values("islands")
-    lines = [
-        (label, name, *(f"{by_count[count]:.2f} s" for count in counts))
-        for steps, name in timed.STEPS.items()
-        for label, by_count in timed.waits_s(rows, steps).items()
-    ]
-    floor = _percent_of_diloco(rows, "floor of a pair")
+def _findings(parts: Parts) -> list[str]:
+    floor = _percents_text(_percent_of_diloco(parts["wait"], "floor of a pair"))
+    above = {
+        label: above_text(noloco.above(diloco))
+        for label, (noloco, diloco) in _comparisons(parts["loss"]).items()
+    }
     return [
-        table(("wait in a round", "with", *(f"{count} islands" for count in counts)), lines),
-        f"""The wait is the time that an island does not compute during {timed.ROUND_STEPS} steps.
-        Each figure is the islands' mean over {timed.ROUNDS} such rounds of one run. A *floor* is
-        computed from the same delays and steps: an island goes on as soon as the data that it needs
-        can arrive on the direct path.""",
-        f"""The paper's form misses the goal because of the scale. The floor of a pair is already
-        {_percents_text(floor)}, of DiLoCo's measured wait. DiLoCo waits for the slowest of all,
-        which grows slowly with their number, so a tenth needs more islands.""",
-        """That form waits one trip longer than the floor. The slow weights travel ahead, but an
-        island also waits until its partner has confirmed the update, whose memory the outer step
-        then reuses. Going on sooner would take another copy of the model. The paper's own estimate
-        for a pair has two trips, too.""",
-        """A quorum moves the exchange beside the training, also for DiLoCo. All islands still
-        commit each round together, and on 32 islands that outlasts so short a round. A late island
-        also calls the next exchange once it has its steps, unless a longer `delay_steps` gives it
-        more grace. And these 32 islands wait for two cores, which lengthens all of their waits.""",
-    ]
-
-
-def _loss_findings(rows: Rows) -> list[str]:
-    lines = [
-        (label, str(diloco), *noloco.cells(diloco))
-        for label, (noloco, diloco) in _comparisons(rows).items()
-    ]
-    return [
-        table(("held-out loss", "DiLoCo, as in its paper", "NoLoCo", "above DiLoCo's"), lines),
-        f"""The first three rows have {LOSS_ISLANDS} islands, and both methods exchange every
-        {losses.ROUND_STEPS} steps. *Its own step* is untuned, but has the rules for the inner
-        optimizer, which this DiLoCo lacks. The other rows have the paper's outer step, which a test
-        compares with the equations. On *2 islands* the pair is the whole job, so that row shows the
-        step without the cost of pairs.""",
-        f"""The paper lets NoLoCo exchange *twice as often* as DiLoCo. Its authors' settings also
-        give DiLoCo an outer learning rate of {AUTHORS_DILOCO["outer_lr"]} and a momentum of only
-        {AUTHORS_DILOCO["outer_momentum"]}. The row *as in the paper* has both, and gives DiLoCo
-        the inner learning rate of NoLoCo, so that baseline is weak. In the other rows DiLoCo is
-        tuned. The learning rates of the paper's step were chosen in the same way, on
-        {LOSS_ISLANDS} islands.""",
+        """By default `NoLoCo` takes *its own step*: each island takes Nesterov's step, and averages
+        the result with partners on a hypercube. `beta=0.7` chooses *the paper's step*, in int8 and
+        with a quorum. *The paper's form* has neither. The *default DiLoCo* is the fairer baseline,
+        since it has the same rules for the inner optimizer, which the tuned one lacks.""",
+        f"""**The loss** is higher because an island's work needs three or four rounds to reach all
+        others, and a swap is applied a step late. On 2 islands, the paper's form ends
+        {above["2 islands"]} DiLoCo. The paper lets NoLoCo exchange twice as often, which gives
+        {above["twice as often"]} on {LOSS_ISLANDS} islands. Beside its authors' weaker settings for
+        DiLoCo, that is {above["as in the paper"]}.""",
+        f"""**The wait** misses the goal because of the scale. A pair's floor, computed from the
+        same delays and steps, is this part of DiLoCo's wait already: {floor}. The paper's form
+        waits one trip more, for its partner's receipt, since going on sooner would take another
+        copy of the model. With a quorum all islands still commit each round together, which on 32
+        outlasts so short a round.""",
     ]
 
 
@@ -220,24 +176,16 @@ def _write(parts: Parts) -> Section:
             magnitude faster than DiLoCo's. Its models of 125 M to 6.8 B parameters converge up to
             4 % faster.""",
         goals=_goals(parts),
-        findings=[
-            *_own_step_findings(parts),
-            *_wait_findings(parts["wait"]),
-            *_loss_findings(parts["loss"]),
-        ],
+        findings=_findings(parts),
         setting=[
-            f"""The paper computes its times from a model. We run a real process for each island on
-            emulated links, whose one-way delays are log-normal with a median of
-            {timed.MEDIAN_DELAY_MS:g} ms and a sigma of {timed.SIGMA}. A step sleeps for
-            {timed.STEP_S} s. With stragglers, its time is log-normal with that median and the same
-            sigma.""",
-            f"""The timed model has {timed.PARAMETERS:,} parameters, so that only delays count.
-            Links have one connection and no TLS, and are not probed. The islands share the
-            cores.""",
-            f"""The losses come from the [setting of DiLoCo](#diloco), where each of {LOSS_ISLANDS}
-            islands has only {losses.BATCH // LOSS_ISLANDS * 32} bytes in a step. In the paper's
-            form each island ends with its own model, and the loss is the mean of their losses. The
-            other form ends with the average of the models.""",
+            f"""The paper computes its times from a model. We run a real process for each island, on
+            shared cores, with {timed.PARAMETERS:,} parameters and without TLS. One-way delays are
+            log-normal, with a median of {timed.MEDIAN_DELAY_MS:g} ms and a sigma of {timed.SIGMA}.
+            A round has {timed.ROUND_STEPS} steps of {timed.STEP_S} s, which with stragglers vary by
+            the same sigma. A wait is the mean of {timed.ROUNDS} rounds.""",
+            f"""The losses come from the [settings of DiLoCo](#diloco), with rounds of
+            {losses.ROUND_STEPS} steps. The run on 16 islands has {SIXTEEN.steps:,} steps. In the
+            paper's form each island ends with its own model, and their losses are averaged.""",
             "The paper also routes a pipeline's micro-batches at random. We have no stages.",
         ],
     )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import wan_group
 from measured import Record, Rows
 from paced_jobs import laboratory
-from paper import Goal, Paper, Parts, Section, table
+from paper import Goal, Paper, Parts, Section
 from wan_group import Group
 from wan_profile import load
 
@@ -142,13 +142,8 @@ def _write(parts: Parts) -> Section:
     rows = parts["all_reduce"]
     networks = rows.values("network")
     seconds = {network: _seconds(rows, network) for network in networks}
-    titles = [f"`{one}`, {rows.values('nbytes', network=one)[0] / MIB:g} MiB" for one in networks]
-    times = [
-        (label, *(f"{seconds[network][label]:.2f} s" for network in networks))
-        for label in seconds[networks[0]]
-    ]
-    first = [median(one["first_s"][:3]) for one in rows.results(probes=True)]
-    times.insert(2, ("atoll, its first three ops", *(f"{one:.2f} s" for one in first)))
+    sizes = " and ".join(f"{rows.values('nbytes', network=x)[0] / MIB:g} MiB" for x in networks)
+    first = " and ".join(f"{median(x['first_s'][:3]):.1f} s" for x in rows.results(probes=True))
     missing = [] if rows.where(optimizes=True) else ["**PCCL was not installed** for these runs."]
     days = {one.get("day") for one in rows.results(probes=True)}
     is_mixed = any(one.get("day") not in days for one in rows.results())
@@ -159,18 +154,14 @@ def _write(parts: Parts) -> Section:
             and Europe. It can order its ring by the measured bandwidths.""",
         goals=[goal for network in networks for goal in _goals(network, seconds[network])],
         findings=[
-            table(("all-reduce of fp32", *titles), times),
             *missing,
             *(mixed if is_mixed else ()),
-            f"""The times are medians of {TIMED_OPS} ops. atoll's follow {SETTLING_OPS} others,
-            during which it corrects what its probes have measured. The *floor* is the time of the
-            bytes that any all-reduce must send, without delays or losses. Gloo and PCCL get the
-            vector as {" or ".join(map(str, SLICES))} concurrent ops with a connection each,
-            whichever is faster.""",
-            """On `three-continents`, the rest is partly delay: two trips of the data and one of the
-            commit take a tenth of the floor's time. A probe sees one path at a time, and the long
-            ones carry less than a host can send. So the far hosts sum too little of the vector in
-            the first ops, until those have shown each host's bandwidth.""",
+            f"""The times are medians of {TIMED_OPS} ops on {sizes} of fp32. atoll's follow
+            {SETTLING_OPS} others, during which it corrects what its probes have measured. The
+            *floor* is the time of the bytes that any all-reduce must send, without delays or
+            losses. Gloo and PCCL get the vector as {" or ".join(map(str, SLICES))} concurrent ops
+            with a connection each, whichever is faster.""",
+            f"atoll's first three ops took {first}.",
         ],
         setting=[
             """The networks are emulated, with BBR and without TLS. `three-continents` has six hosts

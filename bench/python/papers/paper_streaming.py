@@ -12,7 +12,7 @@ import losses
 from losses import Losses, above_text, draw_above, is_within, losses_of
 from measured import Record, Rows
 from paced_jobs import Job, Stretch, time_jobs
-from paper import Goal, Paper, Parts, Section, table
+from paper import Goal, Paper, Parts, Section
 from wan_profile import Host, Link, Profile
 
 if TYPE_CHECKING:
@@ -137,13 +137,7 @@ def _losses(rows: Rows) -> tuple[Losses, dict[str, Losses]]:
 def _write(parts: Parts) -> Section:
     curves = _curves(parts["computing"])
     diloco, streaming = _losses(parts["loss"])
-    percents = (80, 90, 95)
-    needs = [
-        (method, *(_needed_text(curve, one) for one in percents), f"{max(curve.values()):.1f} %")
-        for method, curve in curves.items()
-    ]
-    arms = {"DiLoCo": diloco} | {f"Streaming DiLoCo, {one}": streaming[one] for one in CODECS}
-    loss_lines = [(label, *arm.cells(diloco)) for label, arm in arms.items()]
+    needs = "; ".join(f"{method}, {_needed_text(curve, 90)}" for method, curve in curves.items())
     return Section(
         claim="""Exchanging fragments in turn, beside training and in four bits, cuts the needed
             bandwidth by two orders of magnitude at a similar loss. In its simulation, models of 1 B
@@ -159,28 +153,20 @@ def _write(parts: Parts) -> Section:
                 ),
                 is_met=is_within(1, *(arm.above(diloco) for arm in streaming.values())),
             ),
-            *defaults.goals(parts["defaults"], "StreamingDiLoCo"),
+            defaults.goal(parts["defaults"], "StreamingDiLoCo"),
         ],
         findings=[
-            table(("Mbit/s needed to compute for", *(f"{p} %" for p in percents), "most"), needs),
-            f"""Each point is one run of two islands, and the table interpolates between them.
-            DiLoCo sends fp32 every {ROUND_STEPS} steps. Streaming DiLoCo sends as often, in fp4 and
-            {BLOCKS} fragments, and waits for each after one step. `Auto` has its defaults, so its
-            rounds follow the link. DDP is torch's on gloo, with gradients in 16 bits that travel
-            beside the backward pass. The processor's own work keeps every curve a few per cent
-            below 100, so the figures for 95 % are less certain than those for 90 %.""",
-            table(("2 islands", "held-out loss", "above DiLoCo's"), loss_lines),
-            defaults.findings(parts["defaults"], "StreamingDiLoCo"),
+            f"""Each point is one run of two islands. DiLoCo sends fp32 every {ROUND_STEPS} steps,
+            and Streaming DiLoCo fp4 in {BLOCKS} fragments. `Auto` has its defaults, and torch's DDP
+            sends 16 bits beside the backward pass. The processor's own work keeps every curve below
+            100 %, so the Mbit/s for 90 % are more certain than those for 95: {needs}.""",
         ],
         setting=[
             f"""The paper simulates its times. We run real processes on emulated links, with a round
             trip of {2 * DELAY_MS:g} ms and without TLS. A step's passes sleep for {STEP_S:g} s, and
             the model has {PARAMETERS:,} parameters. So 1 Mbit/s here stands for
-            {1e6 / PARAMETERS * STEP_S / 0.1:.0f} Gbit/s with 1 B parameters and steps of 0.1 s. The
-            optimizer's step counts as not computing.""",
-            """The losses come from the [setting of DiLoCo](#diloco), with its learning rates,
-            two fragments of one block each, and a third for the embeddings. The runs without
-            arguments are described there too.""",
+            {1e6 / PARAMETERS * STEP_S / 0.1:.0f} Gbit/s with 1 B parameters and steps of 0.1 s.""",
+            "The losses come from the [setting of DiLoCo](#diloco), with three fragments.",
         ],
     )
 

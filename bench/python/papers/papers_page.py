@@ -8,16 +8,13 @@ import textwrap
 from pathlib import Path
 
 from measured import Rows
-from paper import Paper, Parts, Section, table
+from paper import Paper, Parts
 
 _WIDTH = 120
 _MET = {True: "yes", False: "**no**", None: "runs are missing"}
-_HEAD = """`make papers` runs the shipped code, and writes this page from the records in `papers/`.
-This table has our figures beside their goals. Each section has a paper's claim, the measurements,
-and how our setting differs.
-Everything ran on one machine without a GPU, so the models are tiny and the links are emulated. The
-emulator needs root. Other programs shared the cores during the stored runs. Where a run is missing,
-`make papers PAPERS_ARGS=--keep` adds it."""
+_HEAD = """`make papers` runs the shipped code, and writes this page from the records in `papers/`,
+which have every run with its settings. It needs root. Everything ran on one machine without a GPU,
+beside other programs, so the models are tiny and the links are emulated."""
 
 
 def find_papers() -> dict[str, Paper]:
@@ -39,27 +36,24 @@ def stored(folder: Path) -> dict[str, tuple[Paper, Parts]]:
 
 def page(folder: Path) -> str:
     """Returns the text of FOLDER.md."""
-    summary, blocks = [], []
+    blocks = ["# The papers beside atoll", _wrapped(_HEAD)]
     for name, (paper, parts) in stored(folder).items():
-        section = paper.write(parts)
-        link = f"[{paper.title}](#{paper.title.lower().replace(' ', '-')})"
-        summary += [
-            (link, goal.what, goal.goal, goal.ours, _MET[goal.is_met]) for goal in section.goals
-        ]
-        blocks += _blocks(name, paper, parts, section, f"{folder.name}/{name}.svg")
-    goals = table(("paper", "measure", "goal", "ours", "met"), summary)
-    return "\n\n".join(["# The papers beside atoll", _wrapped(_HEAD), goals, *blocks]) + "\n"
+        blocks += _blocks(name, paper, parts, f"{folder.name}/{name}.svg")
+    return "\n\n".join(blocks) + "\n"
 
 
-def _blocks(name: str, paper: Paper, parts: Parts, section: Section, picture: str) -> list[str]:
+def _blocks(name: str, paper: Paper, parts: Parts, picture: str) -> list[str]:
+    section = paper.write(parts)
     source = f"[The paper](https://arxiv.org/abs/{paper.arxiv})"
     machines = " and on ".join(dict.fromkeys(rows.machine for rows in parts.values()))
+    goals = [f"| {x.what} | {x.goal} | {x.ours} | {_MET[x.is_met]} |" for x in section.goals]
     return [
         f"## {paper.title}",
         _wrapped(f"**{source}:** {section.claim}"),
         _wrapped(f"**Ours,** from `make papers ONLY={name}` on {machines}:"),
-        f"![{paper.title}: the figures of the tables below]({picture})",
-        *(block if block.startswith("|") else _wrapped(block) for block in section.findings),
+        "\n".join(["| measure | goal | ours | met |", "|---|---|---|---|", *goals]),
+        f"![{paper.title}: the measurements behind these figures]({picture})",
+        *map(_wrapped, section.findings),
         "**How our setting differs:**",
         "\n".join(_wrapped(f"- {item}", "  ") for item in section.setting),
     ]
