@@ -31,13 +31,15 @@ def coordinator():
         yield running
 
 
-def test_islands_form_a_view_run_ops_and_leave(coordinator):
-    clients = harness.join(coordinator.port, "abc")
-    first = clients[0].membership()
-    assert first.holders == {first.peer}
-    assert harness.barrier(clients) == ["ok"] * 3
-    harness.close(clients)
-    events = coordinator.ask(lambda s: s.machine.events(0))
+def test_islands_form_a_view_run_ops_and_leave():
+    # With two, the first view would wait only `form_patience_s` for a, and then b has the state.
+    with harness.Coordinator(min_islands=3) as coordinator:
+        clients = harness.join(coordinator.port, "abc")
+        first = clients[0].membership()
+        assert first.holders == {first.peer}
+        assert harness.barrier(clients) == ["ok"] * 3
+        harness.close(clients)
+        events = coordinator.ask(lambda s: s.machine.events(0))
     assert [e.departure for e in events if e.kind == "left"] == [Departure.FINISHED] * 3
 
 
