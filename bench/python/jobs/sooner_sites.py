@@ -137,6 +137,9 @@ class Sites:
             command = ["taskset", "--cpu-list", str(cores[site % len(cores)]), *command]
         with (self.folders[site] / "log").open("w") as log:
             place = {"cwd": self.folders[site], "stdout": log, "stderr": log}
+            # Linux divides the cores among sessions, and each island has its own. In one session,
+            # the coordinator and all launchers together would get the share of one island.
+            place["start_new_session"] = True
             self._running.append(
                 self._lab.spawn(site, command, self._environment | variables, **place)
             )
