@@ -180,8 +180,8 @@ def thin_out(points: tuple[T, ...], most: int = MAX_POINTS) -> tuple[T, ...]:
 
 def compute_and_wait_s(report: Report) -> tuple[float, float]:
     """Returns the seconds that an island computed and waited in its last round, or zeros."""
-    if not report.contributed and not report.tokens:
-        return 0.0, 0.0  # A joiner's first round has no steps, so it does not show its speed.
+    if not report.contributed and not report.tokens_per_s:
+        return 0.0, 0.0  # After a join or a comeback, a round without steps shows no speed.
     wait_s = min(report.sync_s, report.round_s)
     compute_s = report.round_s - wait_s
     return compute_s, wait_s

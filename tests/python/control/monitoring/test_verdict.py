@@ -337,7 +337,9 @@ def test_no_island_is_named_for_a_restart_if_all_hang(round_s):
 def test_a_joiners_empty_round_does_not_make_the_others_look_slow():
     joiner = Report(round=20, round_s=0.08, sync_s=0.07)
     assert compute_and_wait_s(joiner) == (0, 0)
-    assert compute_and_wait_s(replace(joiner, tokens=5)) == pytest.approx((0.01, 0.07))
+    assert compute_and_wait_s(replace(joiner, tokens=5)) == (0, 0)  # from before a comeback
+    late = replace(joiner, tokens=5, tokens_per_s=60.0)
+    assert compute_and_wait_s(late) == pytest.approx((0.01, 0.07))
 
 
 def test_a_rollback_ends_the_alarm_about_the_losses_that_it_undoes():
