@@ -48,7 +48,8 @@ _RELEASES = dict.fromkeys(
     ["7c6f5c33", "856bd265", "8693bc86", "a1f3290f", "c4f2ff14", "e6b978fe"], "release 0.10"
 )
 _RELEASES |= dict.fromkeys(
-    ["07367282", "433cd767", "b224bfc3", "cceb8bb3", "d5af7314"], "code after 0.10, on slow cores"
+    ["07367282", "433cd767", "b224bfc3", "c5abb2ae", "cceb8bb3", "d5af7314"],
+    "code after 0.10, on slow cores",
 )
 """What the page calls the commits that the stored results name."""
 
