@@ -95,7 +95,8 @@ load average, the run included.
 
 Eight sites fill the machine's two cores. The rows with *a core each* show what that costs: their
 steps, transfers and round trips take four times as long, and their times are divided by four.
-atoll's own timers and heartbeats keep their pace.
+atoll's own timers and heartbeats keep their pace, so they weigh four times as much. Sixteen sites
+are more than two cores can carry.
 
 {{paced}}
 *DDP* is the same script with torch's `DistributedDataParallel` over gloo, on the same links, in the
@@ -130,7 +131,9 @@ sites' speeds, without a site whose uplink is too slow to help.
   before the job drains it. A job can stay slow for much longer before it drains a site, so
   these rows are no worst case.
 - The kills hit a random site other than the coordinator's, from the first step to the last. One
-  that is still starting when the job ends is not waited for. The job has `--max-restarts=1000`.
+  that is still starting when the job ends is not waited for. The job has `--max-restarts=1000`. A
+  killed site must import its libraries and fetch the state. It then waits for up to two rounds,
+  because data shares are assigned ahead.
 - The continents are the emulator's `three-continents`, with a twentieth of its bandwidths.
 
 ## A model that computes
@@ -222,7 +225,7 @@ def _parts_row(job: Case, run: Result) -> list[str]:
 
 def _conditions(runs: dict[Case, Result]) -> str:
     text = "Each figure is a single run. One machine with two cores ran all sites and the emulator."
-    text += " The load includes any other work beside a run, also that of a lower priority."
+    text += " The load includes any other work beside a run: `night-2` ran beside other cases."
     text += " The cores' speed varies twofold from day to day, and slower ones give lower figures,"
     text += " most of all with eight sites."
     names: dict[str, list[str]] = {}
