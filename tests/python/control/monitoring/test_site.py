@@ -182,7 +182,7 @@ def test_the_page_allows_only_its_own_resources(site):
 
 def test_a_new_watcher_receives_the_complete_state(site, board):
     status = job_status(
-        peer(1, round=7, sync_s=0.5, round_s=2.0, tokens=8), peer(2), round=7, loss=1.5
+        peer(1, round=7, sync_s=0.5, round_s=2.0, contributed=True), peer(2), round=7, loss=1.5
     )
     figures = {(b"\1" * 16, b"\2" * 16): LinkFigures(rate_bytes_per_s=1e6, rtt_s=0.08)}
     board._health.links.observe(status, figures, 1e9)
