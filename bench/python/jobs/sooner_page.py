@@ -96,7 +96,7 @@ load average, the run included.
 Eight sites fill the machine's two cores. The rows with *a core each* show what that costs: their
 steps, transfers and round trips take four times as long, and their times are divided by four.
 atoll's own timers and heartbeats keep their pace, so they weigh four times as much. Sixteen sites
-are more than two cores can carry.
+have not been run.
 
 {{paced}}
 *DDP* is the same script with torch's `DistributedDataParallel` over gloo, on the same links, in the
