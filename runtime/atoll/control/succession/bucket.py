@@ -43,7 +43,9 @@ class BucketObject:
     def _fs(self) -> Any:
         from fsspec.core import url_to_fs
 
-        return url_to_fs(self._url, skip_instance_cache=True, use_listings_cache=False)[0]
+        # fsspec's cache must keep the driver. A collected one of s3fs closes its connections in
+        # whatever event loop is running, and fails there.
+        return url_to_fs(self._url, use_listings_cache=False)[0]
 
     def version(self) -> str:
         try:

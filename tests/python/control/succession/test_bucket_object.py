@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -30,6 +32,17 @@ def test_only_the_present_version_is_replaced():
         with pytest.raises(OSError, match=r"."):
             one.write(b"third", over=wrong)
     assert one.read() == (second, b"second")
+
+
+def test_a_dropped_object_leaves_no_task_in_the_running_loop():
+    """Its error would end the launcher."""
+
+    async def tasks_after_a_read():
+        BucketObject("s3://runs/dropped").read()
+        gc.collect()
+        return asyncio.all_tasks() - {asyncio.current_task()}
+
+    assert not asyncio.run(tasks_after_a_read())
 
 
 def test_one_of_several_writers_over_a_version_wins():
