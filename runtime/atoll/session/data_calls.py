@@ -493,7 +493,7 @@ class DataCalls:
                 share_number, ledger, view = status.share.number, status.ledger, session.view
                 peers = [share.peer for share in ledger.ahead or ledger.shares if share.sizes]
                 now = (ledger.division.plan, peers) if ledger.division else len(view.ids) > 1
-                is_whole = ledger.division is None or len(peers) == len(view.ids)
+                is_whole = ledger.division is None or set(peers) == set(view.ids)
                 if is_whole and now not in (self._told, False) and not session.shard:
                     self._told, names = now, {member.id: member.island for member in view.members}
                     if view.ids[:1] == (session.peer_id,):
