@@ -148,9 +148,13 @@ class Tally:
         """Sets `sample_weight`."""
         self.sample_weight = weight
 
+    def drop_unsent(self) -> None:
+        """Forgets the work that has not been sent."""
+        self._at_exchange = [self.now] * len(self._at_exchange)
+
     def drop_work(self) -> None:
         """Forgets the work that has not been sent, and the island's data shares."""
-        self._at_exchange = [self.now] * len(self._at_exchange)
+        self.drop_unsent()
         self._has_share.clear()
         self.resumed = Work()
         self._joined_at = self.steps

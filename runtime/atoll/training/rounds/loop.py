@@ -212,12 +212,20 @@ class RoundLoop:
             self._end_round_for_joiner()
         rounds.exchange.finish()
         if not is_leaving:
+            self._drop_late_steps()
             rounds.shared.attached.check_same_model()
         if not is_leaving or self._is_last_holder():
             rounds.finish_kept()
         if rounds.op_number and not is_leaving:  # It may have entered after the last round.
             rounds.session.hold_fetched()
         rounds.session.script.after_body(rounds.session.save_after_loop)
+
+    def _drop_late_steps(self) -> None:
+        """Takes steps that were too late for the run's last exchange out of the island's model."""
+        rounds = self._rounds
+        if rounds.tally.steps_since(rounds.fragments - 1) and self._is_at_limit():
+            rounds.tally.drop_unsent()
+            rounds.reset_model()
 
     def _must_send_steps(self) -> bool:
         """Returns whether a loop has ended within a round. An island that leaves early would wait
