@@ -15,6 +15,7 @@ import torch
 
 import atoll
 from atoll.model.objects.packed import Packed, Unsendable, unpacked
+from atoll.model.objects.stateful import stateful_of
 from atoll.script_state.objects.kept import (
     LARGE_BYTES,
     KeptObjects,
@@ -75,7 +76,8 @@ def test_a_state_comes_back_as_it_was():
         "numpy": [np.int64(7), np.float32(0.5)],
     }
     actual = round_trip(value)
-    assert actual == {**value, "numpy": [7, 0.5]}
+    assert actual == value
+    assert [*map(type, actual["numpy"])] == [np.int64, np.float32]
     assert type(actual["counter"]) is Counter
     assert type(actual["plain"][2]) is bool
     assert np.isnan(round_trip(float("nan")))
@@ -93,6 +95,14 @@ def test_tensors_come_back_bit_for_bit(dtype):
     assert actual[3].shape == (0, 3)
     array = np.arange(6, dtype=np.uint32)
     assert np.array_equal(round_trip({"a": array})["a"], array)
+
+
+def test_a_script_can_still_set_the_rate_in_a_group_from_before_a_restore():
+    saved, inner = (torch.optim.SGD([torch.zeros(1)], lr=rate) for rate in (0.5, 0.1))
+    (group,) = inner.param_groups
+    stateful_of("inner", inner).load(round_trip(stateful_of("inner", saved).state()), None)
+    group["lr"] /= 2
+    assert inner.param_groups[0]["lr"] == 0.25
 
 
 def test_an_unserializable_value_is_named():

@@ -64,6 +64,8 @@ class Packed:
         match value:
             case None | bool() | str():
                 return value
+            case np.generic() if value.dtype.kind in "biuf":  # Its type decides how it rounds.
+                return _marked("number", [value.dtype.name, self._pack(value.item(), path)])
             case np.generic():
                 return self._pack(value.item(), path)
             case int():
@@ -148,6 +150,9 @@ def unpacked(json: Any, flat: torch.Tensor) -> Any:
             return _wrapper_class(module, name).__tensor_unflatten__(*unpacked(arguments, flat))
         case "array":
             return _view(content, flat).numpy()
+        case "number":
+            name, number = unpacked(content, flat)
+            return np.dtype(name).type(number)
         case "float":
             return float(content)
         case "bytes":

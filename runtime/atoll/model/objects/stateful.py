@@ -130,14 +130,18 @@ class _Optimizer(_WithStateDict):
             for key, value in entries.items():
                 if getattr(value, "shape", None) == local_of(parameters[index]).shape:
                     entries[key] = shard_like(value, parameters[index])
-        groups = self._obj.param_groups
+        groups = [*self._obj.param_groups]
         # Switches like `fused` and `foreach` depend on the machine, so they keep their values.
         switches = [{k: v for k, v in g.items() if v is None or v is bool(v)} for g in groups]
         for saved, own in zip(state.get("param_groups", ()), switches, strict=False):
             saved.update(own)  # They decide on which device torch puts `step`.
         self._obj.load_state_dict(state)
-        for group, before in zip(self._obj.param_groups, switches, strict=True):
-            group.update(before)
+        # torch has made new groups, but the script may set its rate in the former ones.
+        for group, loaded, before in zip(groups, self._obj.param_groups, switches, strict=True):
+            settings = loaded | before
+            group.clear()
+            group.update(settings)
+        self._obj.param_groups[:] = groups
         undo_casts(self._obj, _by_parameter(state), uncast)
         _copy_settings(self._obj, self._whole)
 
