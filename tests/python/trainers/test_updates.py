@@ -73,6 +73,7 @@ def test_trls_trainers_divide_as_in_the_whole_generation_or_say_what_differs(tmp
 def test_distillation_uses_each_prompt_once_after_a_site_is_lost(tmp_path):
     """The survivor takes two prompts for a step in place of one."""
     plan = {"kind": "Distillation", "kills": True, "streams": True, "max_steps": 32}
+    plan |= {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 1}
     _, said = policies(tmp_path, [plan])
     assert "each step has 2 prompts, as it has alone. The islands take" in said
     generations = [*map(json.loads, (tmp_path / "island-0.rows").read_text().splitlines())]
