@@ -223,7 +223,8 @@ class RoundLoop:
     def _drop_late_steps(self) -> None:
         """Takes steps that were too late for the run's last exchange out of the island's model."""
         rounds = self._rounds
-        if rounds.tally.steps_since(rounds.fragments - 1) and self._is_at_limit():
+        is_late = all(map(rounds.tally.steps_since, range(rounds.fragments)))
+        if is_late and self._is_at_limit():
             rounds.tally.drop_unsent()
             rounds.reset_model()
 
