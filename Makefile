@@ -320,7 +320,7 @@ test-python: $(core_stamp) $(dev_stamp)
 # A test installs the tool or release that it needs. These are installed early, beside the others.
 test-tools:
 	@$(MAKE) -s $(dev_stamp) $(core_stamp)
-	@$(MAKE) -s -j2 install programs build-wan/wan_emulator .venv-yaml/llamafactory
+	@$(MAKE) -s -j2 install programs build-wan/wan_emulator
 
 test-integration: test-tools  ## the journeys, and logic that make test has not seen pass; SHARE=3 adds a tenth of test-full
 	@$(PYTEST) --tier=logic --tier=journeys $(if $(SHARE),--tier=breadth) --without=$(PASSED)/logic \

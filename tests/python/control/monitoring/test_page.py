@@ -400,6 +400,7 @@ def test_the_labels_of_the_loss_are_near_its_values(browser, few, low, high):
     assert all(0.85 * low <= label <= 1.15 * high for label in labels), labels
 
 
+@pytest.mark.full
 def test_a_hundred_islands(browser, many):
     browser.show(many.url, **DESKTOP)
     browser.until(f"{LIVE} && document.querySelectorAll('#islands tr').length === 100")

@@ -152,6 +152,7 @@ def goodput(job: Job) -> float:
     return len(samples) * statistics.fmean(map(sample_s, job.names)) / paid_s
 
 
+@pytest.mark.sampled("delayed")
 @pytest.mark.parametrize("overlap", ["none", "delayed"])
 def test_a_kill_and_then_a_freeze(start, overlap):
     job = start(3, overlap)

@@ -78,6 +78,7 @@ def weights(folder, stage):
     return json.loads((folder / f"{stage}.json").read_text())
 
 
+@pytest.mark.full
 def test_two_sites_train_each_stage_together_through_a_kill(tmp_path):
     """The first stage has two processes, and the second has one."""
     host, other, address = tmp_path / "host", tmp_path / "other", f"127.0.0.1:{free_port()}"

@@ -26,6 +26,7 @@ SITES = ("palm", "reef")
 PATIENCE_S = 180.0
 
 
+@pytest.mark.full(share=0)
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("earlier", EARLIER)
