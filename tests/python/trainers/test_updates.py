@@ -71,16 +71,17 @@ def test_trls_trainers_divide_as_in_the_whole_generation_or_say_what_differs(tmp
 
 @pytest.mark.full(share=5)
 def test_distillation_uses_each_prompt_once_after_a_site_is_lost(tmp_path):
-    """The survivor takes two prompts for a step in place of one."""
+    """The survivor takes two prompts for a step in place of one, and the lost ones last."""
     plan = {"kind": "Distillation", "kills": True, "streams": True, "max_steps": 32}
     plan |= {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 1}
     _, said = policies(tmp_path, [plan])
     assert "each step has 2 prompts, as it has alone. The islands take" in said
     generations = [*map(json.loads, (tmp_path / "island-0.rows").read_text().splitlines())]
-    assert [step for step, _ in generations] == [*range(32)]
+    steps = [step for step, _ in generations]
+    assert steps == [*range(31)] + [31] * (len(steps) - 31)
     assert (len(generations[0][1]), len(generations[-1][1])) == (1, 2)
     numbers = [number for _, own in generations for number in own]
-    assert len({*numbers}) == len(numbers)
+    assert len({*numbers}) == len(numbers) == 64
 
 
 @pytest.mark.full(share=8)

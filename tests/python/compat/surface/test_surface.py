@@ -14,7 +14,7 @@ import atoll
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
-RELEASED = (HERE / "0.10.txt").read_text().splitlines()
+RELEASED = (HERE / "0.11.txt").read_text().splitlines()
 
 
 @pytest.fixture(scope="module")
