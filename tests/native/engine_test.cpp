@@ -311,13 +311,20 @@ TEST_P(EngineHandles, CloseEndsPendingOpsExactlyOnce) {
   }
   EXPECT_TRUE(atoll[0].engine->take_events().empty());
   EXPECT_EQ(atoll[1].await_down(atoll[0].id).reason, LinkEnd::bye);
-  // A closed engine rejects requests but still reports statistics.
+  // A closed engine rejects requests.
   EXPECT_EQ(atoll[0].engine->submit(OpRequest{}).error().code, Code::closed);
   EXPECT_EQ(atoll[0].engine->fetch(atoll[1].id, 0, 0, 0, state, kSecond).error().code,
             Code::closed);
-  EXPECT_EQ(atoll[0].engine->stats().links.size(), 1u);
-  EXPECT_GT(atoll[0].engine->stats().links[0].sent_bytes, 0u);
   atoll[0].engine->close();
+}
+
+TEST_P(EngineHandles, AClosedEngineStillReportsStatistics) {
+  Atoll atoll(2);
+  expect_all_reduce(atoll, 1'000, Plan::ring);
+  atoll[0].engine->close();
+  const EngineStats stats = atoll[0].engine->stats();
+  ASSERT_EQ(stats.links.size(), 1u);
+  EXPECT_GE(stats.links[0].sent_bytes, 4'000u);
 }
 
 TEST_P(EngineHandles, AnUnknownOrReleasedOpIsInvalid) {
