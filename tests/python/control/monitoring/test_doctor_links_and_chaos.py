@@ -123,9 +123,9 @@ def test_rates_and_round_trips_of_all_links(job, capsys):
         assert link["rate_bytes_per_s"] > 1e6
         assert 0 < link["rtt_s"] < 1
     assert main(["bench", "links", job.address]) == 0
-    shown = capsys.readouterr().out.splitlines()
-    assert re.fullmatch(r" +a +b +c +d| +\w( +\w){3}", shown[3])
-    assert len(re.findall(r"bit/s", "\n".join(shown))) == 12
+    title, heading, *rows = capsys.readouterr().out.split("\n\n")[1].splitlines()
+    assert (title, sorted(heading.split())) == ("available bandwidth", list("abcd"))
+    assert [row.count("bit/s") for row in rows] == [3] * 4
 
 
 @pytest.mark.skipif(

@@ -28,6 +28,7 @@ from atoll.control.membership.events import (
     Send,
     StreamLost,
     Tick,
+    WaitGivenUp,
 )
 from atoll.control.membership.messages import (
     ChangeKind,
@@ -148,10 +149,11 @@ class SimulatedProcess:
     """
 
     def __init__(self, number: int, *, prompt: bool) -> None:
-        self.id = make_peer_id("abcdefg"[number], 1, 0)
+        self.island = "abcdefg"[number]
+        self.id = make_peer_id(self.island, 1, 0)
         self.machine = PeerMachine(
             peer=self.id,
-            island="abcdefg"[number],
+            island=self.island,
             job=OPTIONS.job,
             software_version="sim",
             probes=False,
@@ -356,6 +358,8 @@ class CoordinatorNode:
                 self._drive(StreamLost(stream=payload))
             case "wait":
                 self._wait()
+            case "resume anyway":
+                self._drive(WaitGivenUp(author="an operator"))
             case "restart":
                 self.machine = CoordinatorMachine(
                     self.options, secret=bytes(32), snapshot=self.saved
@@ -369,8 +373,8 @@ class CoordinatorNode:
     def _wait(self) -> None:
         """Advances the clock until a deadline passes or no deadline is left."""
         before, start_s = pickle.dumps(self.machine), self.now_s
-        self._persisted = False
-        while not self._out and not self._persisted:
+        self._persisted, announced = False, self.machine.wait
+        while not self._out and not self._persisted and self.machine.wait == announced:
             self.now_s += STEP_S
             self._drive(Tick())
             if self.now_s > start_s + LONGEST_S:

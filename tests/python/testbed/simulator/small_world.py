@@ -55,6 +55,7 @@ class SmallWorld:
         self.case = case
         self.chairs, self.nodes = PartTable(), PartTable()
         self.ids: list[PeerId] = []
+        self._islands: list[str] = []
         self._items: list[Any] = ["lost", "closed", "up"]
         self._item_numbers: dict[object, int] = {}
         self._queues: list[tuple[int, ...]] = [()]
@@ -96,6 +97,7 @@ class SmallWorld:
         founders = count - case.joiners
         nodes = [SimulatedProcess(number, prompt=case.prompt) for number in range(count)]
         self.ids = [node.id for node in nodes]
+        self._islands = [node.island for node in nodes]
         self._number_of = {peer: number for number, peer in enumerate(self.ids)}
         coordinator = CoordinatorNode(min_islands=founders, restarts=case.restarts > 0)
         state = [0] * (self._budget + 5)
@@ -141,11 +143,20 @@ class SmallWorld:
                     enabled.append(ExploredStep("received", COORDINATOR, pid))
                 if LOST in queue or queue[0] == CLOSED:
                     enabled.append(ExploredStep("stream lost", COORDINATOR, pid))
+        if state[self._coordinator_alive] and self._awaits_the_dead(state):
+            enabled.append(ExploredStep("resume anyway", COORDINATOR))
         quiescent = not enabled
         self._add_fault_moves(state, enabled)
         if state[self._coordinator_alive] and (quiescent or state[self._budget + _HURRIES]):
             enabled.append(ExploredStep("wait" if quiescent else "hurry", COORDINATOR))
         return enabled
+
+    def _awaits_the_dead(self, state: State) -> bool:
+        """Returns whether the coordinator waits for islands that never return. It cannot tell them
+        from islands that train on, so only an operator may end that wait."""
+        awaited = self.chairs.facts[state[self._coordinator]].awaited
+        lives = (state[self._life + self._islands.index(name)] for name in awaited)
+        return bool(awaited) and ALIVE not in lives
 
     def _add_process_moves(self, state: State, pid: int, enabled: list[ExploredStep]) -> None:
         facts: NodeSummary = self.nodes.facts[state[self._node + pid]]
@@ -272,6 +283,8 @@ class SmallWorld:
             case "coordinator restarts":
                 draft[self._coordinator_alive] = 1
                 self._coordinator_step(draft, "restart")
+            case "resume anyway":
+                self._coordinator_step(draft, what)
             case "wait" | "hurry":
                 draft[self._budget + _HURRIES] -= what == "hurry"
                 self._coordinator_step(draft, "wait")

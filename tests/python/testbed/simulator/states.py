@@ -118,6 +118,7 @@ class CoordinatorSummary:
     lineage: dict[int, int]  # maps a view to the one in which its op numbers began
     ids: tuple[PeerId, ...]  # the members of the newest view
     idle: bool
+    awaited: tuple[str, ...]  # the islands for which it has said that the first view waits
 
 
 def _summarize_coordinator(coordinator: CoordinatorNode) -> CoordinatorSummary:
@@ -127,6 +128,7 @@ def _summarize_coordinator(coordinator: CoordinatorNode) -> CoordinatorSummary:
         lineage=dict(coordinator.lineage),
         ids=machine.view.ids,
         idle=machine.idle,
+        awaited=machine.wait.islands if machine.wait else (),
     )
 
 
