@@ -19,7 +19,11 @@ from typing import Any
 
 import figures
 
-from atoll_launcher.islands.starting.embedded import EmbeddedCoordinator, run_embedded
+from atoll_launcher.islands.starting.embedded import (
+    EmbeddedCoordinator,
+    authority_options,
+    run_embedded,
+)
 from atoll_launcher.trust.certs import issue_island, make_authority
 
 WORKER = Path(__file__).with_name("allreduce_worker.py")
@@ -187,14 +191,8 @@ async def atoll_group(transport: str, members: int, worker: Path = WORKER) -> As
             make_authority("bench", authority, days=1)
             for name in names:
                 issue_island(authority, name, None, days=1)
-        coordinator = EmbeddedCoordinator(
-            job="bench",
-            listen="127.0.0.1:0",
-            min_islands=members,
-            store="memory",
-            metrics_port=-1,
-            authority=authority,
-        )
+        trust = {} if authority is None else authority_options(authority)
+        coordinator = EmbeddedCoordinator(job="bench", min_islands=members, trust=trust)
         async with run_embedded(coordinator) as running:
             environments = [
                 {

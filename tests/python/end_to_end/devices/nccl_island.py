@@ -28,7 +28,7 @@ STEPS, DIES_AT, RETURNS_AT, BATCH, WORDS = 60, 12, 24, 4, 64
 ROWS = torch.arange(4096).view(-1, 1).add(torch.arange(8)) % WORDS
 library, stack = sys.argv[1:3]
 losses = []
-sys.modules.pop("atoll.elastic", None)  # A fork has it, and so would count as having joined.
+sys.modules.pop("atoll.elastic.island", None)  # A fork has it, and would count as joined.
 warnings.simplefilter("ignore", FutureWarning)  # DeepSpeed's would fill the log.
 
 

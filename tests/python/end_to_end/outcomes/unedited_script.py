@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig, Trainer, TrainerCallback, TrainingArguments
 
-sys.modules.pop("atoll.elastic", None)  # A fork has its launcher's, and would count as joined.
+sys.modules.pop("atoll.elastic.island", None)  # A fork has it, and would count as joined.
 base, rate = int(sys.argv[1]), float(sys.argv[2])
 traits, island = os.environ["TRAITS"].split(","), os.environ["ATOLL_ISLAND"]
 STEPS = int(os.environ.get("STEPS", 60))
