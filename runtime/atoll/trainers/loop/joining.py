@@ -162,11 +162,14 @@ def make_method(
     more = {name: value for name, value in training.keep.items() if id(value) not in own}
     if more := following | more | kept.keep:
         options["keep"] = more | given
-    resumed = training.start.stored or _earlier_run(training)
-    if training.start.has_one_batch and not session.settings.restart:
-        resumed = _earlier_run(training)  # Only a restart goes on as if it had not been stopped.
-    if resumed:
-        loaded = (*kept.keep, *following) if kept.is_stored or not training.start.stored else ()
+    stored, is_restarted = training.start.stored, session.settings.restart > 0
+    # Only a restart goes on as if it had not been stopped, and only from a checkpoint of a running
+    # training. One that was saved after a training has no kept state, and is not this job's.
+    if training.start.has_one_batch and not (is_restarted and kept.is_stored):
+        stored = None
+    if resumed := stored or _earlier_run(training):
+        lacks_kept = stored and is_restarted and not kept.is_stored
+        loaded = () if lacks_kept else (*kept.keep, *following)
         options.setdefault("resume_from", {**resumed, LOADED: loaded})
     session.script.note_method(is_trainers=True)
     kind = choice.method or _default_method(session, choice, resumed)

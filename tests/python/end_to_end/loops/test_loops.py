@@ -46,6 +46,7 @@ def test_a_seed_that_once_failed(name):
 def test_lightning_resumes_with_max_steps_from_between_two_epochs(islands, given):
     outcome = outcome_of("lightning", 7, islands=islands, accumulate=3, **given)
     assert not outcome.differences, str(outcome)
+    assert not any("start fresh" in text for trace in outcome.job for text in trace.warnings)
 
 
 @pytest.mark.integration
