@@ -311,6 +311,7 @@ class CoordinatorMachine:
                 island.leaving_s = None if island.end is None else now_s
         elif now_s - self._last_s > state.options.stall_s:
             self._postpone_deadlines(now_s - self._last_s)
+            outage.on_pause_ended(state, now_s)
         self._last_s = state.now_s = now_s
 
     def _postpone_deadlines(self, gap_s: float) -> None:

@@ -54,6 +54,11 @@ def on_return(state: State, peer: Peer) -> None:
         _await_peers(state, uplink)  # All streams broke together, if only for a moment.
 
 
+def on_pause_ended(state: State, now_s: float) -> None:
+    """Records that the coordinator has stood still. Peers may have given up their streams."""
+    state.uplinks.woken_s = now_s
+
+
 def _await_peers(state: State, uplink: ControlPath) -> None:
     """Ends an outage. From now on the peers behind the link have a limited time to return."""
     uplink.back_s = state.now_s
@@ -83,6 +88,8 @@ def is_excused(state: State, peer: Peer) -> bool:
     """Returns whether a peer stays although it has missed a deadline by its absence."""
     if not _may_be_cut_off(state, peer):
         return False
+    if _has_just_woken(state):
+        return True
     uplink = _uplink_of(state, peer)
     if _is_quiet(state, uplink):
         if _goes_on_without(state, peer, is_needed=_is_change_due(state)):
@@ -103,6 +110,8 @@ def may_yet_return(state: State, accused: Peer) -> bool:
     """
     if not _may_be_cut_off(state, accused):
         return False
+    if _has_just_woken(state) and is_out_of_contact(state, accused):
+        return True
     uplink = _uplink_of(state, accused)
     if _is_quiet(state, uplink):
         is_absent = is_out_of_contact(state, accused)
@@ -132,6 +141,10 @@ def _uplink_of(state: State, peer: Peer) -> ControlPath:
 
 def _is_quiet(state: State, uplink: ControlPath) -> bool:
     return state.now_s - uplink.heard_s > _QUIET_HEARTBEATS * state.options.heartbeat_s
+
+
+def _has_just_woken(state: State) -> bool:
+    return state.now_s - state.uplinks.woken_s < _RETURN_HEARTBEATS * state.options.heartbeat_s
 
 
 def _may_be_cut_off(state: State, peer: Peer) -> bool:

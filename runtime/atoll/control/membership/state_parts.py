@@ -80,6 +80,8 @@ class ControlPaths:
 
     local: ControlPath = field(default_factory=ControlPath)
     remote: ControlPath = field(default_factory=ControlPath)
+    woken_s: float = -math.inf
+    """When the coordinator's own last pause ended."""
 
 
 @dataclass(slots=True)

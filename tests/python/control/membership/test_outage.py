@@ -222,3 +222,34 @@ def test_a_host_without_the_state_waits_for_the_holders_but_not_for_ever():
     assert left(bench) == ""
     bench.wait(6, beating="b")
     assert left(bench) == "a"
+
+
+def paused(local: str) -> Bench:
+    """The machine of a and the coordinator stands still, and the others give up their streams."""
+    bench = HostBench()
+    bench.local = local
+    bench.form("abcd").wait(10, beating="abcd")
+    bench.now_s += 7
+    for name in "bcd":
+        bench.send(name, Heartbeat())  # It has waited in the kernel.
+        bench.disconnect(name)
+        bench.send("a", Suspect(peer=peer_id(name), reason=Departure.SILENT))
+    return bench
+
+
+@pytest.mark.parametrize("local", ["a", "abcd"])
+@pytest.mark.parametrize("after_s", [0, 2, 4])
+def test_after_its_own_pause_the_coordinator_waits_for_those_that_have_given_it_up(local, after_s):
+    bench = paused(local)
+    bench.wait(after_s, beating="a")
+    for name in "bcd":
+        come_back(bench, name, "bcd".replace(name, ""))
+    bench.wait(1, beating="abcd")
+    assert left(bench) == "a"
+
+
+@pytest.mark.parametrize("local", ["a", "abcd"])
+def test_after_its_own_pause_it_waits_for_five_heartbeats(local):
+    bench = paused(local)
+    bench.wait(5.2, beating="a")
+    assert sorted(left(bench)) == list("bcd")
