@@ -10,7 +10,7 @@ import json
 import math
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from transformers.trainer_callback import ExportableState
 
@@ -36,6 +36,11 @@ _CLOCK = ("llamafactory.train.callbacks", "LogCallback")
 _EXPORT = "derive it from transformers.trainer_callback.ExportableState, and return that in state()"
 
 
+class _Best(NamedTuple):
+    folder: Path
+    metric: float
+
+
 class TrainerParts:
     """Adds a Trainer's parts to `kept`, and looks after its best checkpoint."""
 
@@ -45,6 +50,8 @@ class TrainerParts:
         self._lines: list[bytes] = []  # of the log, as JSON
         self._stand_in: tuple[int, float | None] | None = None
         """The job's best step if it is not on this disk, and the metric of the best that is."""
+        self._resumed_best: str | None = trainer.state.best_model_checkpoint
+        """The best checkpoint of the run that is resumed, which may lie in another folder."""
         callbacks = trainer.callback_handler.callbacks
         known = [trainer, trainer.model, trainer.lr_scheduler, trainer.state, *callbacks]
         known.append(trainer.optimizer)  # The job keeps the loss's weights that it trains.
@@ -129,25 +136,28 @@ class TrainerParts:
         if wanted and trainer.args.should_save:
             self._former.bring_back(self._folder(wanted))
         own = gathered(self._bests_on_disk() if trainer.args.should_save else {})[0]
-        is_other = wanted == values["step"] and not _is_close(own.get(wanted, 0), values["metric"])
+        is_here = wanted == values["step"] and wanted in own
+        is_other = is_here and not _is_close(own[wanted].metric, values["metric"])
         if is_other and not self._kept.is_own and self._kept.is_of_silo:
-            own.pop(wanted, None)  # It is of another run, or of undone steps.
+            del own[wanted]  # It is of another run, or of undone steps.
         last = wanted if self._kept.is_of_silo else self._loop.now.steps
         step = max((saved for saved in own if saved <= last), default=None)
-        state.best_model_checkpoint = step and str(self._folder(step))
+        state.best_model_checkpoint = step and str(own[step].folder)
         state.best_metric, state.best_global_step = values["metric"], values["step"]
         if not self._kept.is_of_silo:
-            state.best_metric, state.best_global_step = step and own[step], step
+            state.best_metric, state.best_global_step = step and own[step].metric, step
         elif wanted and step != wanted:
-            self._stand_in = wanted, own[step] if step else None
+            self._stand_in = wanted, own[step].metric if step else None
 
-    def _bests_on_disk(self) -> dict[int, float]:
-        """Returns the metric of each complete checkpoint that was the best when it was saved."""
+    def _bests_on_disk(self) -> dict[int, _Best]:
+        """Returns by its step each complete checkpoint that was the best when it was saved."""
+        files = Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{POSITION_FILE}")
+        folders = [Path(self._resumed_best)] if self._resumed_best else []
         bests = {}
-        for file in Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{POSITION_FILE}"):
-            state = state_in(file.parent)
-            if state and Path(state["best_model_checkpoint"] or "").name == file.parent.name:
-                bests[state["global_step"]] = state["best_metric"]
+        for folder in (*folders, *(file.parent for file in files)):
+            state = state_in(folder)
+            if state and Path(state["best_model_checkpoint"] or "").name == folder.name:
+                bests[state["global_step"]] = _Best(folder, state["best_metric"])
         return bests
 
     @contextlib.contextmanager

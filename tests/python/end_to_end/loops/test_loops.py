@@ -17,6 +17,7 @@ ONCE_FAILED = {
     "SWA with BatchNorm": ("lightning", 21),
     "early stopping on the training loss": ("lightning", 89),
     "state.epoch after an earlier checkpoint": ("transformers", 5),
+    "a best checkpoint in the resumed run's folder, after a crash": ("trl", 26),
     "a lone island's short last step, with divide=mean": ("transformers", 59),
 }
 SEEDS = 60

@@ -105,16 +105,15 @@ def site(folder, name, steps, *options):
 
 @pytest.mark.parametrize("flags", [(), ("--no-local-checkpoints",)])
 @pytest.mark.parametrize(("other_steps", "code"), [(20, 5), (120, 0)])
-def test_a_site_fails_if_its_script_ends_before_the_job(tmp_path, flags, other_steps, code):
+def test_a_site_fails_if_its_script_would_end_before_the_job(tmp_path, flags, other_steps, code):
     address = f"127.0.0.1:{free_port()}"
     hosting = "--standalone", "--min-islands=2", f"--listen={address}"
-    with (
-        site(tmp_path, "host", 120, *hosting, *flags) as host,
-        site(tmp_path, "other", other_steps, f"--join={address}", *flags) as other,
-    ):
-        codes = [one.process.wait(200) for one in (host, other)]
+    with site(tmp_path, "host", 120, *hosting, *flags) as host:
+        host.until(lambda: "island-0 serves metrics" in host.log(), 200)
+        with site(tmp_path, "other", other_steps, f"--join={address}", *flags) as other:
+            codes = [one.process.wait(200) for one in (host, other)]
     assert codes == [0, code], host.log() + other.log()
-    assert ("has not saved the job's model" in other.log().splitlines()[-1]) == bool(code)
+    assert other.errors() == ["MismatchError"] * bool(code)
 
 
 def test_the_oldest_site_does_not_wait_for_one_with_more_steps(tmp_path):
