@@ -223,7 +223,7 @@ class OwnCommand:
             # `Process.memory_maps` would have the kernel count the pages of every mapping.
             path = Path(f"/proc/{process.pid}/maps")
             maps = b"" if process in self._outsiders else path.read_bytes()
-            if b"libtorch_python" in maps and f"{self._folder.name}/{MARK}".encode() not in maps:
+            if has_torch_without(f"{self._folder.name}/{MARK}", maps):
                 if not (self.trainings or self._waiting):
                     return f"`{_shown(words)}` would run outside the job. {_KEEP_HOOKS}"
                 self._outsiders.add(process)
@@ -232,6 +232,12 @@ class OwnCommand:
                     f"model. {_KEEP_HOOKS}"
                 )
         return elsewhere.refusal_of(words, self._options)
+
+
+def has_torch_without(mark: str, maps: bytes) -> bool:
+    """Returns whether a process has mapped torch, but not the file `mark`. If the process ends
+    while its mappings are read, the list breaks off. A whole list reaches the stack."""
+    return b"libtorch_python" in maps and b"[stack]" in maps and mark.encode() not in maps
 
 
 def options_of(launch: Launch, settings: RunSettings) -> dict[str, object]:

@@ -355,3 +355,10 @@ def test_only_programs_are_run_before_the_job(site, monkeypatch, command, words)
     script, *arguments = command.split()
     assert preflight.hands_over(script, arguments, False, RunSettings()) == (words is None)
     assert not words or " ".join(preflight.command_of(script, arguments, is_module=False)) == words
+
+
+def test_a_process_that_ends_while_its_mappings_are_read_is_not_outside_the_job():
+    torch, mark, stack = b"r-xp /lib/libtorch_python.so\n", b"r--s /run/mark\n", b"rw-p [stack]\n"
+    assert own_command.has_torch_without("run/mark", torch + stack)
+    for read in (b"", torch, torch + mark, torch + mark + stack):
+        assert not own_command.has_torch_without("run/mark", read)

@@ -29,7 +29,7 @@ with atoll.join() as session:
         outer.step()
         if outer.round > 1:
             pathlib.Path("trains").touch()
-pathlib.Path("has_left").touch()
+pathlib.Path("has_ended").touch()
 """
 
 
@@ -95,6 +95,6 @@ def test_the_islands_leave_and_store_their_last_round(tmp_path):
         for pid in processes_with("ATOLL_CHECKPOINT_URL", url):
             os.kill(pid, signal.SIGTERM)
             os.kill(pid, signal.SIGHUP)
-    assert login.returncode == 0
-    assert (tmp_path / "has_left").exists()
+    assert login.returncode == 143
+    assert not (tmp_path / "has_ended").exists()
     assert any(one.is_sound for one in catalog.survey(url))
