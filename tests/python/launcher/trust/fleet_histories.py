@@ -293,8 +293,9 @@ class FleetHistory:
         fleet, before = self.fleet, {one: one.commits for one in self.machines}
 
         def idle() -> list[Machine]:
-            if fleet.machine.wait is not None:  # It is for a machine that this history has ended.
-                fleet.leader.drive(WaitGivenUp(author="an operator"))
+            running = {one.name for one in self.machines if one.process}
+            if (wait := fleet.machine.wait) is not None and running.isdisjoint(wait.islands):
+                fleet.leader.drive(WaitGivenUp(author="an operator"))  # Those never return.
             trains = [one for one in self.machines if one.process and one.commits > before[one] + 2]
             is_full = len(set(trains) & set(self._in_pool())) == self.size
             return [
