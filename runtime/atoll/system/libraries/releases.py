@@ -54,7 +54,7 @@ DATASETS = Library(
     name="datasets",
     package="datasets",
     home="data/libraries/datasets",
-    releases=("2.19", "3.5", "3.6", "4.0", "4.5", "4.8", "5.2"),
+    releases=("2.19", "3.5", "3.6", "4.0", "4.5", "4.8", "5.2", "5.3"),
     needs={
         "iterable_dataset:IterableDataset": "_ex_iterable _epoch _info _distributed _formatting "
         "_token_per_repo_id _starting_state_dict _prepare_ex_iterable_for_iteration num_shards",
