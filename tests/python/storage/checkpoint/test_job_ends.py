@@ -248,7 +248,8 @@ def test_a_site_that_is_down_at_the_end_does_not_offer_its_old_model(tmp_path):
 @pytest.mark.full
 def test_a_site_that_left_before_a_stop_does_not_offer_its_old_model(tmp_path):
     step = "time.sleep(0.01)"
-    with Run(tmp_path / "left", "DiLoCo", FOREVER, "--min-islands=2", step=step) as left:
+    hosting = "--min-islands=2 --no-deputy"  # With a deputy, its launcher would end at the drain.
+    with Run(tmp_path / "left", "DiLoCo", FOREVER, hosting, step=step) as left:
         with Run(
             tmp_path / "other", "DiLoCo", FOREVER, f"--join={left.address}", step=step
         ) as other:
