@@ -20,7 +20,7 @@ from atoll.control.pb import control_pb2 as pb
 from atoll.control.pb import control_pb2_grpc
 from atoll.control.rpc.channel import CHANNEL_OPTIONS, target_of
 from atoll.control.trust.authority import new_request
-from atoll.control.trust.bootstrap import fetch_authority
+from atoll.control.trust.bootstrap import fetch_authority, find_by_fingerprint
 from atoll.control.trust.identity import (
     CERT_FILE,
     DEPUTY_FOLDER,
@@ -126,8 +126,11 @@ def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool
         return True
     if is_named and not (is_enrolled and token.machines):
         return False
+    is_unused = token.made_s > issued_s(existing.parsed)  # An older token has been used.
+    if is_unused and not find_by_fingerprint(existing.authorities, token.authority):
+        return True  # The job has a new authority, whose coordinator may not answer yet.
     if not token.machines and is_overdue(existing.parsed, now.timestamp()):
-        return token.made_s > issued_s(existing.parsed)  # An older token has been used.
+        return is_unused
     return any(explain_refusal(address, existing, now=now) for address in token.enroll.split(","))
 
 

@@ -41,7 +41,7 @@ def fetch_authority(token: Token, *, timeout_s: float) -> tuple[str, bytes]:
         if not pem:
             problems.append(f"{address}: it signs no certificates; start it with --authority")
             continue
-        trusted = _find_by_fingerprint(pem, token.authority)
+        trusted = find_by_fingerprint(pem, token.authority)
         if trusted is None:
             raise CannotJoin(
                 f"{address} is not the coordinator of the token: it has a different authority; "
@@ -78,7 +78,8 @@ def _download(address: str, timeout_s: float) -> bytes:
     return data
 
 
-def _find_by_fingerprint(pem: bytes, wanted: str) -> bytes | None:
+def find_by_fingerprint(pem: bytes, wanted: str) -> bytes | None:
+    """Returns the certificate in `pem` that has this fingerprint, if there is one."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 

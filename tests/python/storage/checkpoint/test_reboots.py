@@ -105,12 +105,8 @@ def test_the_host_reboots_alone_and_no_round_is_undone(sites, how):
         cut_power(palm)
     else:
         palm.process.terminate()
-        palm.process.wait(60)
-        assert reef.process.wait(60) == 75
+        palm.process.wait(60)  # The other site's deputy leads from here on.
     reached, palm = reef.round, sites.boot("palm")
-    if how == signal.SIGTERM:  # Its service manager starts it again.
-        palm.until(lambda: "for island-1, which" in palm.log())
-        reef = sites.boot("reef")
     assert first_round(palm) >= reached
     reef.until(lambda: reef.round > reached + 1)
     assert not list(sites.folder.glob("*/ended"))

@@ -91,6 +91,8 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
     ]
     for run in again:
         started(run.process)
+    again[0].until(lambda: "for dune, which may have a newer state" in again[0].log())
+    assert atoll("resume", "--anyway", address, cwd=palm.folder).returncode == 0
     for run in again:
         run.assert_exit(143)
         assert run.notes("began")[-1]["round"] >= round_
