@@ -19,7 +19,7 @@ import termios
 import time
 import tty
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from atoll.session.exit_hook import ENDS_UNFINISHED, EXIT_NO_RESTART, EXIT_TERMINATED
@@ -245,8 +245,9 @@ class Children:
         island, exit_ = child.island, _exit_of(child, self._loop.time())
         others = self._running[island]
         others.remove(child)
-        not_killed_by_us = exit_.signal != signal.SIGKILL or not child.is_killed
-        if (exit_.code or exit_.signal) and not_killed_by_us:
+        if exit_.signal == signal.SIGKILL and child.is_killed:
+            self._note_own_error(child, exit_)
+        elif exit_.code or exit_.signal:
             self._failed.setdefault(island, []).append(exit_)
         if not others:
             del self._running[island]
@@ -254,6 +255,15 @@ class Children:
             self._on_exit(min(failed, key=lambda e: (e.is_secondary, e.failed_s)))
         elif island in self._failed and island not in self._terminating:
             self._kill_remaining(island, others)
+
+    def _note_own_error(self, child: _Child, killed: Exit) -> None:
+        """Records the error of a process that was killed on its way out, if the others have only
+        failed because of it."""
+        failed = self._failed.get(child.island)
+        if failed and all(one.is_secondary for one in failed):
+            failure = parse_failure(killed.tail)
+            if failure is not None and killed.tail[-1].endswith(failure.error):
+                failed.append(replace(killed, code=1, signal=0, failure=failure))
 
     def _kill_remaining(self, island: str, others: list[_Child]) -> None:
         """Kills an island's other processes, after a grace period if any is printing a
