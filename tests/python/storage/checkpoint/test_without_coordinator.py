@@ -55,9 +55,8 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
         token = atoll("token", f"--dir={certs}", f"--enroll={address}", f"--island={name}").stdout
         options = {"TOKEN": token.strip(), "REJOIN_TIMEOUT_S": 600 if name == "palm" else 4}
         options |= {"CONNECT_TIMEOUT_S": DEADLINE_S, "start": IMPATIENT}
-        step = f"{SLOW}; os.path.exists('../moved') and session.drain('enough')"
         flags = f"--join={address}"
-        sites[name] = run = Run(tmp_path / name, "DiLoCo", FOREVER, flags, step=step, **options)
+        sites[name] = run = Run(tmp_path / name, "DiLoCo", FOREVER, flags, step=SLOW, **options)
         started(run.process)
     palm, kelp, dune = sites.values()
     palm.until(lambda: "no coordinator answers" in palm.log())
@@ -78,7 +77,6 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
         assert len(run.events("started")) == 1
     assert "gave up after 4 s (ATOLL_REJOIN_TIMEOUT_S)" in kelp.log().splitlines()[-1]
 
-    (tmp_path / "moved").touch()
     assert atoll("certs", "init", "--job=reef", cwd=palm.folder).returncode == 0
     token = atoll("token", f"--enroll={address}", "--island=kelp", cwd=palm.folder).stdout.strip()
     commands = {
@@ -86,15 +84,17 @@ def test_joiners_wait_for_a_late_coordinator_and_survivors_move_to_a_new_one(tmp
         kelp: (f"--join={address}", {"TOKEN": token}),
     }
     again = [
-        Run(old.folder, "DiLoCo", FOREVER, flags, name="again", step=step, **more, **stored(old))
+        Run(old.folder, "DiLoCo", FOREVER, flags, name="again", step=SLOW, **more, **stored(old))
         for old, (flags, more) in commands.items()
     ]
     for run in again:
         started(run.process)
     again[0].until(lambda: "for dune, which may have a newer state" in again[0].log())
     assert atoll("resume", "--anyway", address, cwd=palm.folder).returncode == 0
+    again[0].until(lambda: all(run.round > round_ for run in again))
+    assert atoll("stop", address, cwd=palm.folder).returncode == 0
     for run in again:
-        run.assert_exit(143)
+        run.assert_exit(5)
         assert run.notes("began")[-1]["round"] >= round_
         assert run.notes("began")[-1]["has_moments"]
 
