@@ -73,7 +73,7 @@ def skip_arithmetic() -> None:
             "_sum": lambda _, piece, __: piece.room.zero_(),
             "end_puts": lambda mean, _: setattr(mean, "_has_ended_puts", True),
         },
-        engine.Rounds: {"_with_model": lambda _, staged, __: staged},
+        engine.Rounds: {"_with_model": lambda _, staged: staged},
         integrity.Parity: {"_is_due": nothing},
         merge.Merge: {"apply": nothing},
         merge.KeepWork: dict.fromkeys(("on_stage", "before_absorb"), nothing),

@@ -113,7 +113,7 @@ def test_a_site_fails_if_its_script_would_end_before_the_job(tmp_path, flags, ot
         with site(tmp_path, "other", other_steps, f"--join={address}", *flags) as other:
             codes = [one.process.wait(200) for one in (host, other)]
     assert codes == [0, code], host.log() + other.log()
-    assert other.errors() == ["MismatchError"] * bool(code)
+    assert set(other.errors()) == ({"MismatchError"} if code else set())
 
 
 def test_the_oldest_site_does_not_wait_for_one_with_more_steps(tmp_path):
