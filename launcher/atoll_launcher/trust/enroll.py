@@ -126,11 +126,11 @@ def _should_replace(existing: Identity, token: Token, *, is_named: bool) -> bool
         return True
     if is_named and not (is_enrolled and token.machines):
         return False
-    is_unused = token.made_s > issued_s(existing.parsed)  # An older token has been used.
-    if is_unused and not find_by_fingerprint(existing.authorities, token.authority):
+    is_newer = token.made_s > issued_s(existing.parsed)  # An older token has been used.
+    if is_newer and not find_by_fingerprint(existing.authorities, token.authority):
         return True  # The job has a new authority, whose coordinator may not answer yet.
     if not token.machines and is_overdue(existing.parsed, now.timestamp()):
-        return is_unused
+        return is_newer
     return any(explain_refusal(address, existing, now=now) for address in token.enroll.split(","))
 
 
