@@ -34,6 +34,10 @@ def start_all(machines):
         machines.until_protected(*NAMES[:count])
 
 
+def until_said(machines, line):
+    until(lambda: line in machines.log("cay"), f"cay to say {line!r}")
+
+
 def assert_undisturbed(machines, survivor=""):
     """All steps have the reference run's losses. A survivor's workers have taken each step once."""
     steps = [step for name in NAMES for step in machines.steps(name)]
@@ -58,10 +62,13 @@ def assert_undisturbed(machines, survivor=""):
 def test_three_machines_lose_two_in_turn_and_get_one_back(tmp_path, first, second):
     with cluster(tmp_path, leaders=["cay"]) as machines:
         start_all(machines)
+        # A worker of palm says this after its step, so a fault could overtake it.
+        until_said(machines, "protection: any one of 3 machines can be lost")
         FAULTS[first][0](machines, "palm")
         machines.until_protected("reef", "cay")
         FAULTS[second][0](machines, "reef")
         machines.until_protected("cay")
+        until_said(machines, "protection: no machine can be spared, because all workers are on cay")
         FAULTS[second][1](machines, "reef")
         machines.until_protected("reef", "cay")
         machines.launchers.pop("palm", None)
@@ -69,8 +76,6 @@ def test_three_machines_lose_two_in_turn_and_get_one_back(tmp_path, first, secon
     assert_undisturbed(machines, survivor="cay")
     log = machines.log("cay")
     assert "6 workers train together" in log
-    assert "protection: any one of 3 machines can be lost" in log
-    assert "protection: no machine can be spared, because all workers are on cay" in log
     assert " islands" not in log
 
 
