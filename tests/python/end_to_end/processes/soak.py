@@ -37,6 +37,7 @@ START_PERCENT = 60
 PAUSE_S = (0.5, 2.0)
 STALL_TIMEOUT_S = 15.0
 START_S = 60.0
+LEAST_KILLS = 3
 # An island's usage is recorded after this much training, and may then grow by these amounts.
 SETTLED_S = 15.0
 SETTLED_OPS = 200
@@ -67,6 +68,10 @@ class Result:
     longest_pause_s: float = 0.0
     struck: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+
+    @property
+    def has_seen_faults(self) -> bool:
+        return self.killed >= LEAST_KILLS and bool(self.struck)
 
 
 def usage(pid: int) -> tuple[int, int]:
@@ -226,7 +231,8 @@ class Soak:
 def run(
     minutes: float, seed: int, folder: Path, *, quiet: bool = False, speed: float = 1.0
 ) -> Result:
-    """Runs the soak for `minutes`, or until the first problem.
+    """Runs the soak until the first problem, or for `minutes`. It goes on beyond those until
+    `LEAST_KILLS` islands have been killed and a machine has been struck.
 
     `speed` packs the same churn into less time, and shrinks the allowed growth of memory to match.
     """
@@ -240,7 +246,9 @@ def run(
             for _ in range(3):
                 soak.start()
             due = None  # the churn starts once all three train
-            while time.monotonic() < deadline and not soak.result.problems:
+            while not soak.result.problems:
+                if time.monotonic() >= deadline and soak.result.has_seen_faults:
+                    break
                 soak.poll()
                 trained = sum(1 for one in soak.islands if one.read)
                 if due is None and trained == 3:

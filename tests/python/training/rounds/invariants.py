@@ -46,6 +46,7 @@ PARTS = ("exchange", "outer_step", "schedule", "ops", "checks.integrity", "share
 OUTLASTS_AN_OUTAGE = (
     # Memory that each op writes before it reads.
     r"exchange\.(_swap|_means?|_free|_sent|_gathered|_next_residual|exact)$",
+    r"exchange\._swaps\[\d+\]\.(own|_inboxes)$",
     r"\._next_e$",
     r"shared\.scratch$",
     r"server\._any_theta$",
