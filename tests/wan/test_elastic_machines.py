@@ -123,7 +123,8 @@ def test_after_a_power_cut_two_disks_of_three_are_enough(tmp_path):
         assert machines.steps("cay")[before].number > stored
         assert set(machines.finish().values()) == {143}, machines.logs()
     assert_undisturbed(machines)
-    last = {name: max(step.number for step in machines.steps(name)) for name in ("reef", "cay")}
+    # Steps before the cut may have gone further than those after it.
+    last = {name: machines.steps(name)[-1].number for name in ("reef", "cay")}
     name = max(last, key=last.__getitem__)
     (folder,) = (tmp_path / name).glob(".atoll/*/checkpoints")
     assert atoll.load_layers(str(folder), copy.deepcopy(tiny_task().layers)) == last[name]

@@ -94,6 +94,7 @@ _RESIZED = {
     "transport.state.budget.SMALL_BYTES": 256,
     "storage.checkpoint.write._CHUNK_BYTES": 64 << 10,
     "storage.checkpoint.rules.FILE_BYTES": 128 << 10,
+    "training.rounds.chunks.sample._BLOCKS": 8,
 }
 """Divided by the scale, these would be a few bytes."""
 _SAYS_NOTHING_FAILED = re.compile("checkpoint skipped|saving round|waiting for the job's model")
@@ -416,6 +417,8 @@ class Job(logging.Handler):
         except _RESTARTS_AFTER as error:
             self._require(self._is_disturbed, "no blame", f"{name} ends with {error!r}")
             self.say(name, rank, "ends with", repr(error))
+        except atoll.errors.Drained as error:
+            self._require(name == self._drained, "no blame", f"{name} ends with {error!r}")
         self._in_step.pop(name, None)
         for thread, _ in [*self.host.follow_calls.running.values()]:  # as at a process's exit
             if any(t.thread is thread and t.process is process for t in self.host.scheduler._tasks):
@@ -459,13 +462,15 @@ class Job(logging.Handler):
             self.methods[name] = outer if rank == 0 else self.methods.get(name, outer)
             self.fragments.add(len(outer.rounds.shared.layout.fragments))
             step = partial(self._step, name, rank, outer, model, inner, copy)
-            for _ in session.batches(
-                range(1 << 20), batch_size=1, collate=sum, rounds=history.rounds
-            ):
-                step()
-                outer.step()
+            try:
+                for _ in session.batches(
+                    range(1 << 20), batch_size=1, collate=sum, rounds=history.rounds
+                ):
+                    step()
+                    outer.step()
+            finally:  # A stop may let an op commit on only some islands.
+                self._last_round = max(self._last_round, outer.round)
             self._in_step.pop(name, None)
-            self._last_round = outer.round
 
     def _step(self, name: str, rank: int, outer, model, inner, copy) -> None:
         """In the loop itself, atoll would report the notes as variables that a restart loses."""
