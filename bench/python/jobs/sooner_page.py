@@ -45,11 +45,8 @@ _TITLES = {
 _FIRST_STEPS = 10
 """A job's first steps time the link."""
 _RELEASES = dict.fromkeys(
-    ["7c6f5c33", "856bd265", "8693bc86", "a1f3290f", "c4f2ff14", "e6b978fe"], "release 0.10"
-)
-_RELEASES |= dict.fromkeys(
-    ["07367282", "433cd767", "b224bfc3", "c5abb2ae", "cceb8bb3", "d5af7314"],
-    "code after 0.10, on slow cores",
+    ["07367282", "433cd767", "b749c5a2", "c5abb2ae", "db15af28", "e78818d1"],
+    "release 0.11 or a few fixes before it, on days with slow cores",
 )
 """What the page calls the commits that the stored results name."""
 
@@ -232,7 +229,10 @@ def _conditions(runs: dict[Case, Result]) -> str:
     for job, run in runs.items():
         version = _RELEASES.get(run.commit, f"commit {run.commit}")
         names.setdefault(version, []).append(f"`{job.name}`")
-    paragraphs = [text, *(f"With {version}: {', '.join(own)}." for version, own in names.items())]
+    paragraphs = [text]
+    for version, own in names.items():
+        which = "All jobs" if len(names) == 1 else ", ".join(own)
+        paragraphs.append(f"{which} ran with {version}.")
     if missing := [f"`{job.name}`" for job in ALL_JOBS if job not in runs]:
         paragraphs.append(f"These have not been run: {', '.join(missing)}.")
     return "\n\n".join(textwrap.fill(one, 100, break_on_hyphens=False) for one in paragraphs)
